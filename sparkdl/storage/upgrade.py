@@ -61,7 +61,10 @@ READING_SINCE = {
     10: ("balances_tokens", "reviews_guesses"),
 }
 # The `ReadingOptions` that no numbered version had. They are off in every record that lacks them.
-LATER_READING = ("splits_by_prompt",)
+LATER_READING = (
+    "groups_copies",
+    "splits_by_prompt",
+)
 NGRAM_WORDS = 1000  # that the numbered versions read of a text by default
 METRIC_KEY = re.compile(r"(metrics|baseline|monitor|keep_best)$")  # the keys whose values name metrics
 # The `LocalStepPolicy` of versions 6 and 7. Earlier ones derived nothing, and checkpoints of later ones store theirs.

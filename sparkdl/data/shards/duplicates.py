@@ -13,7 +13,11 @@ from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
+from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.vision.payloads import PayloadDecoder
+
+MIN_MEASUREMENTS = 4
+MAX_COPIES = 20  # more equal rows suggest a table of few levels, which needs them on both sides
 
 
 class OccurrenceCounter:
@@ -56,7 +60,8 @@ class DuplicateRowTrainValidSplitter:
     """Divides identical rows between the training and validation sets in the ratio given by `valid_fraction`.
 
     Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
-    moves some of the copies to the other set. The outcome does not depend on the order of the rows.
+    moves some of the copies to the other set. The outcome does not depend on the order of the rows. Rows of a table
+    that agree in several measurements are no coincidence, and stay together, because they would leak their label.
 
     Only here are all copies of a row together and numbered, so the training rows are also sampled here.
 
@@ -84,7 +89,9 @@ class DuplicateRowTrainValidSplitter:
         earlier = self._seen.count_earlier_duplicates(h)
         stays = np.ones(len(h), bool)
         if splits_copies:
-            is_valid = validation_mask(h, spec.random_valid_fraction, earlier, moved=self._packing._corrections.moved)
+            moved_rows = self._packing._corrections.moved
+            is_copy = self._find_copies(rows, earlier)
+            is_valid = validation_mask(h, spec.random_valid_fraction, earlier, moved=moved_rows, follows_first=is_copy)
             stays = is_valid == valid
         if is_sampled:
             self._sample(rows, np.where(earlier, hash_copies(h, earlier), h), stays != valid)
@@ -96,6 +103,16 @@ class DuplicateRowTrainValidSplitter:
         yield not valid, moved
         if stays.any():
             yield valid, rows.filter(pa.array(stays))
+
+    def _find_copies(self, rows: pa.RecordBatch, earlier: Array) -> Array | bool:
+        """Return a mask (N,) of the duplicates that have too many fractional values to be equal by chance."""
+        table = self._packing.features.table
+        if not (table and self._packing.spec.reading.groups_copies and earlier.any()):
+            return False
+        records = np.ascontiguousarray(batch_to_columns(rows)["x"]).view(build_record_dtype(table))
+        fields = (records[f"f{i}"].reshape(len(earlier), -1) for i, column in enumerate(table) if not column.origin)
+        measurements = sum((x % 1 > 0).sum(axis=1) for x in fields if x.dtype.kind == "f")
+        return (measurements >= MIN_MEASUREMENTS) & (earlier < MAX_COPIES)
 
     def _sample(self, rows: pa.RecordBatch, priorities: Array, is_training: Array) -> None:
         if is_training.any():

@@ -141,17 +141,23 @@ def hash_for_validation_split(h: Array) -> Array:
 
 
 def validation_mask(
-    h: Array, fraction: float, earlier_duplicates: Array | None = None, *, moved: Sequence[int] = ()
+    h: Array,
+    fraction: float,
+    earlier_duplicates: Array | None = None,
+    *,
+    moved: Sequence[int] = (),
+    follows_first: Array | bool = False,
 ) -> Array:
     """Return a deterministic mask (N,) that selects about `fraction` of the rows or group keys for validation.
 
     h (N,) holds the row hashes. If `earlier_duplicates` (N,) gives the number of earlier duplicates of each row,
     duplicates are split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
     Rows whose `hash_for_validation_split` is in `moved` change sides; of duplicates, only the first does.
+    Duplicates in the mask `follows_first` (N,) are not split.
     """
     position, share = hash_for_validation_split(h), np.uint64(int(fraction * 2.0**64))
     is_moved = np.isin(position, np.array(moved, np.uint64))
     if earlier_duplicates is not None:
         is_moved &= earlier_duplicates == 0
-        position -= earlier_duplicates.astype(np.uint64) * share
+        position -= np.where(follows_first, 0, earlier_duplicates).astype(np.uint64) * share
     return np.asarray((position < share) != is_moved)

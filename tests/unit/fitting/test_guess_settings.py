@@ -42,7 +42,10 @@ SETTINGS = {
     "recordings": (("one length", {"net": "lstm_classifier"}), ("varying length", {"net": "mlp"})),
     "pixels": (("time series", {"net": "cnn"}), ("square", {"net": "mlp"})),
     "flat pixels": (("embeddings", spec(mean=[0.0], std=[2.0])), ("digits", spec(standardize=True))),
-    "image files": (("repeated ids", {"features": ["id"]}), ("paths", kind("category", "file"))),
+    "image files": (
+        ("repeated ids", kind("image", "id", encoder="facebook/dinov2-small")),
+        ("paths", kind("category", "file")),
+    ),
     "keys": (("incomes beside lists", {"exclude": "income"}), ("saved index", {"features": ["index", "x"]})),
     "regression": (("few integers", task("regression")), ("many integers", CLASSES)),
     "class numbers": (("ages of authors", CLASSES), ("texts", task("regression"))),
