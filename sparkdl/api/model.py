@@ -168,9 +168,9 @@ class TrainedModel:
         """
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
-            return self.scorer.predict_preprocessed(encoded)
+            return self.scorer.predict_decoded(encoded)
         rows = convert_prediction_input(x, self.data)
-        return self.scorer.apply_to_preprocessed_rows(self.scorer.predict_preprocessed, rows)
+        return self.scorer.apply_to_preprocessed_rows(self.scorer.predict_decoded, rows)
 
     @binds_columns
     def predict_labels(self, x: Features) -> Array:
@@ -971,6 +971,11 @@ class TrainedModel:
         """
         from sparkdl.api.inference.onnx_export import export_with_sidecar
 
+        if self.scorer.has_custom_decoder:
+            raise ConfigError(
+                f"ONNX cannot hold the Python decoder of the task {self.bound_task.name!r}. Export it to MLflow, "
+                "or compute the prediction in the network's last layers."
+            )
         layered = self.to_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)

@@ -62,6 +62,7 @@ READING_SINCE = {
 }
 # The `ReadingOptions` that no numbered version had. They are off in every record that lacks them.
 LATER_READING = (
+    "applies_decoder",
     "cleans_tables",
     "groups_copies",
     "splits_by_prompt",

@@ -243,6 +243,23 @@ class Scorer:
             y[~is_filled] = np.nan
         return y
 
+    @cached_property
+    def has_custom_decoder(self) -> bool:
+        """Whether a custom task's own code turns the predicted values into the column "prediction"."""
+        is_custom = not type(self._decoder).decode.__module__.startswith("sparkdl.")
+        return is_custom and not self.predicts_probabilities and self.data.spec.reading.applies_decoder
+
+    def predict_decoded(self, x: Array) -> Array:
+        """Predict like `predict_preprocessed`, but apply a custom decoder if its "prediction" holds numbers."""
+        if not self.has_custom_decoder or not len(x):
+            return self.predict_preprocessed(x)
+        z = self._compute_outputs(x)
+        y = self.model.loss.to_predictions(z)
+        values = np.asarray(self._decoder.decode(z, y, self.outputs)["prediction"])
+        if values.dtype.kind not in "biuf":
+            return self._decoder.convert_predictions(z, y)
+        return values.astype(np.result_type(values, y)).reshape(y.shape if values.size == y.size else values.shape)
+
     def _find_filled_positions(self, x: Array, y: Array) -> Array | None:
         """Return a mask (N, T) of the predictions y that are not for padding, or None if their length is fixed."""
         if not self.model.net.has_varying_outputs:

@@ -53,3 +53,13 @@ def test_a_stored_custom_task_with_a_built_in_name_gets_a_prefix(name, is_marked
 
 def test_a_stored_built_in_task_keeps_its_name():
     assert DataInfo.from_json(make_stored_data("tagging")).spec.has_steps
+
+
+def test_predict_applies_a_custom_decoder_and_onnx_refuses_it(tmp_path):
+    rows = pa.table({"x": [i / 8 for i in range(40)], "y": [1 + i // 8 for i in range(40)]})
+    model = sparkdl.fit(rows, "mlp", label="y", task="rating", epochs=1, workers=1)
+    stars = model.scorer.score(rows.to_batches()[0]).field("prediction").to_pylist()
+    assert model.predict(rows).tolist() == [[each] for each in stars]
+    assert model.predict({"x": 0.0}).tolist() == [stars[:1]]
+    with pytest.raises(ConfigError, match="decoder of the task 'rating'"):
+        model.save_onnx(tmp_path / "model.onnx")
