@@ -11,7 +11,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
-from sparkdl.data.conventions.tagged_words import are_entity_tags
 from sparkdl.data.io.arrow import fits_int64, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.sentences import TagRequest
@@ -19,12 +18,13 @@ from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
 from sparkdl.data.text_labels import measure_multi_hot, repeat_items
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError
 from sparkdl.fitting.guesses.files import find_file_content
 from sparkdl.fitting.guesses.lists import profile_lists
 from sparkdl.fitting.guesses.look_alikes import are_attributes, are_numbered_tags
 from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
 from sparkdl.fitting.guesses.tag_forms import decode_lists, find_annotated_text, find_word_column
+from sparkdl.fitting.guesses.targets import refuse_entity_tags
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import MULTILABEL
 
@@ -50,7 +50,7 @@ def detect_task(
     tagged = _find_tagged_column(sample, spec.label_name, names, given) if may_tag(spec, given) else None
     task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
     if task is None and given.reads_contents and not given.reads_label_lists and len(spec.label_columns) == 1:
-        task = _detect_tag_sets(sample[spec.label_name], spec, given)
+        task = _detect_tag_sets(sample[spec.label_name], spec)
     if has_masks:  # of the listed columns, only the images are read
         return given._replace(task=task, features=())
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
@@ -66,15 +66,10 @@ def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
     return TagRequest(next(iter(given.features), None), spec.label_name, TAGGING in (given.task, given.resumed_task))
 
 
-def _detect_tag_sets(labels: pa.ChunkedArray, spec: DataSpec, given: Selection) -> str | None:
+def _detect_tag_sets(labels: pa.ChunkedArray, spec: DataSpec) -> str | None:
     """Return the multi-label task for lists of 0 and 1, or else None. Raise DataError for entity tags without words."""
     rows = labels.drop_null().to_pylist()
-    lists = [row for row in rows if row and isinstance(row, list)]
-    if may_tag(spec, given) and are_entity_tags([tag for row in lists for tag in row]) and repeat_items(lists):
-        raise DataError(
-            f"Tagging needs one tag per word; got lists in column {spec.label!r} whose lengths match no feature. "
-            'Correct them, or set task="tagging" to see the invalid rows. For sets of tags, set task="multilabel".'
-        )
+    refuse_entity_tags(spec.label_name, rows)
     is_multi_hot = measure_multi_hot(rows) > (2 if is_text(labels.type) else 1)  # "[0, 1]" may list two tags
     return MULTILABEL.name if is_multi_hot else None
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl.data.conventions.tagged_words import are_entity_tags
 from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.spec import DataSpec
@@ -29,6 +30,16 @@ MAX_TAG_STRINGS = 1_000_000  # distinct lists written as strings, which the driv
 BINARY_LABELS = {"0", "1", "0.0", "1.0", "true", "false"}
 
 
+def refuse_entity_tags(name: str, labels: list[Any]) -> None:
+    """Raise DataError if label lists that would be read as sets are sequences of entity tags, such as B-PER and O."""
+    lists = [row for row in labels if row and isinstance(row, list)]
+    if are_entity_tags([tag for row in lists for tag in row]) and repeat_items(lists):
+        raise DataError(
+            f'column {name!r} holds entity tags, which would be read as a set. Set task="tagging", with one tag per '
+            'word and a network for sequences. For sets of tags, set task="multilabel".'
+        )
+
+
 def may_hold_tags(
     dtype: pa.DataType, spec: DataSpec, loss: Loss | None, read_first: Callable[[], list[list[Any]]]
 ) -> bool:
@@ -37,6 +48,8 @@ def may_hold_tags(
         return loss is not None  # otherwise strings are classes
     if spec.tags or not is_list(dtype):
         return False
+    if loss is None and is_text(dtype.value_type):
+        refuse_entity_tags(spec.label_name, read_first())
     is_expected = loss is not None and (applies_activation(loss) or spec.task_name is not None)
     if not (is_expected and pa.types.is_integer(dtype.value_type)):
         return is_text(dtype.value_type)

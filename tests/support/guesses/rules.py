@@ -555,6 +555,7 @@ DOUBTFUL = (
     "padded token ids: amounts without a link to the label",
     "times as text: day or month first",
     "sentences between blank lines: statuses",
+    "tagging: a network for tables",
     "tagging: entities of other lengths",
 )
 INPUTS = {

@@ -124,13 +124,12 @@ def test_an_unusable_mask_is_named_or_skipped(bad, message, rows):
     assert fit(table, spec=DataSpec("x", "y", handle_invalid="skip")).data.train_rows == FEW - 1
 
 
-def test_mistaken_settings_are_explained(rows, caplog):
+def test_mistaken_settings_are_explained(rows):
     with pytest.raises(ConfigError, match=r'one output per pixel.*"unet"'):
         fit(rows, "cnn")
     with pytest.raises(DataError, match="needs masks"):
         fit(pa.table({"x": rows["x"], "y": [0, 1] * 24}))
-    fit(rows[:FEW], spec=DataSpec("x", "y"))
-    assert "including 255" in caplog.text
+    assert fit(rows[:FEW], spec=DataSpec("x", "y")).data.spec.unlabelled == 255
 
 
 def test_balanced_weights_count_pixels_of_the_training_rows(rows):

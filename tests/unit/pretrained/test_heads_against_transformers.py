@@ -99,7 +99,7 @@ def test_a_fit_of_a_timm_model_crops_as_its_export_will(tmp_path, caplog):
 
 def test_a_fit_keeps_a_head_that_knows_its_classes_and_reports_any_other(tmp_path, caplog):
     write_classifier("bert", "Sequence", TOPICS, tmp_path)
-    rows = make_rows("bert", ["fee", "refund", "fee"])
+    rows = make_rows("bert", ["FEE", "refund", "FEE"])
     known = sparkdl.from_pretrained(tmp_path, "x").predict(rows)[:, [2, 0]]
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = sparkdl.fit(rows, tmp_path, label="y", epochs=1, lr=1e-12, **QUIET)

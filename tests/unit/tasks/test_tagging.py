@@ -215,10 +215,11 @@ def test_one_hot_labels_of_vectors_are_no_steps(net):
         sparkdl.fit(rows, net, DataSpec(["x"], "y"), loss="cross_entropy", **QUIET)
 
 
-def test_a_set_of_tags_that_repeats_gets_a_warning(caplog):
+def test_entity_tags_are_a_set_only_on_request():
     spec = DataSpec(["words"], "tags", columns={"words": {"kind": "categories", "length": 8}})
-    sparkdl.fit(make_words(), "mlp", spec, epochs=1, **QUIET)
-    assert 'set the task "tagging"' in caplog.text
+    with pytest.raises(sparkdl.errors.DataError, match=r'task="tagging".*task="multilabel"'):
+        sparkdl.fit(make_words(), "mlp", spec, epochs=1, **QUIET)
+    assert "B-THING" in sparkdl.fit(make_words(), "mlp", spec, task="multilabel", epochs=1, **QUIET).targets
 
 
 @pytest.mark.long
