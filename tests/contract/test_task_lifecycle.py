@@ -36,7 +36,7 @@ SHORTENED = {name: {"bags": 2} for name in ("multilabel", "quantile", "rating", 
 if GRID != "all":  # these default fits take seconds each
     SHORTENED |= {"regression": {"bags": 2}, "segmentation": {}}
 BAGGED = ("classification", "regression", "multilabel", "quantile", "rating", "alerting")
-WITHOUT_ONNX = ("tagging", "generation", "text_pairs", "forecasting", "recommendation")
+WITHOUT_ONNX = ("rating", "tagging", "generation", "text_pairs", "forecasting", "recommendation")
 # One task each with a nested label, without a label, and with histories. The others are retrained on tables in memory.
 RETRAINED_ON_SPARK = CASES if GRID == "all" else ("segmentation", "text_pairs", "forecasting")
 OUTPUT_LABELS = ("rating", "segmentation", "tagging", "generation")
