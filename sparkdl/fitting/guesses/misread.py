@@ -32,6 +32,7 @@ DATES = (
     rf"(\d\d?[-/ ]{MONTH}|{MONTH}[-/ ]\d\d?,?)[-/ ]\d\d(\d\d)?",
 )
 DATE = rf"^({'|'.join(DATES)})([T ]|$)"
+SHORT_DATES = ("dd-MM-yy", "MM-dd-yy", "yy-MM-dd", "dd.MM.yy")
 FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
 # Versions, IP addresses, phone numbers, and codes such as V58.61 among the diagnoses 401.9 and 250.1.
 OTHER_CODE = rf"{CODE}|^\d+(\.\d+){{2,}}$|^\+?\d+( \d+){{2,}}$|^[A-Z]\d+(\.\d+)?$"
@@ -75,7 +76,7 @@ def reread_strings(
 
 
 def _reread_dates(name: str, texts: pa.Array, adapts: bool) -> Kind | None:
-    readings = {each: _read_times(name, texts, each) for each in TIME_FORMATS}
+    readings = {each: _read_times(name, texts, each) for each in (*TIME_FORMATS, *SHORT_DATES)}
     is_bad = {each: times == NO_TIME for each, times in readings.items()}
     if np.all([*is_bad.values()], axis=0).mean() > 1 - MIN_SHARE and not DATE_NAME.search(name):
         return None  # codes, such as 20-45-77

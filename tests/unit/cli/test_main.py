@@ -87,7 +87,7 @@ def test_single_array_column_gets_an_mlp() -> None:
 def test_commented_out_keys_of_init_are_valid() -> None:
     assert run("init --data t.csv --label 2024") == 0
     path = Path("sparkdl.toml")
-    path.write_text(re.sub(r"(?m)^# (?=\[|\w+ = )", "", path.read_text("utf-8")).replace("zip_code", "id"), "utf-8")
+    path.write_text(re.sub(r"(?m)^# (?=\[|\w+ = )", "", path.read_text("utf-8")).replace("zip_code", "x"), "utf-8")
     assert load(path).training.workers == 4
 
 
