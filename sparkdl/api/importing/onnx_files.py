@@ -38,6 +38,7 @@ from sparkdl.nn.onnx.editing import (
     set_inputs,
     widen_scalars,
 )
+from sparkdl.nn.onnx.source import reject_random_layers
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.transforms.logits import split_final_activation
 
@@ -59,6 +60,7 @@ def import_onnx_model(
 
     What sparkdl's layers cannot compute exactly runs on ONNX Runtime. Raise ValueError if that fails too.
     """
+    reject_random_layers(proto)
     labels = find_labels(proto)
     if output is not None:
         keep_output(proto, output)
@@ -84,7 +86,8 @@ def import_onnx_model(
         spec, _ = describe_onnx_network(ImportRecord(inputs[0].shape, (inputs[0].shape,), (), ""), spec)
     if "double" in (elements[name] for name in groups):
         spec = replace(spec, dtype="float64")
-    if not scales_arrays(spec) and any(node.op_type.startswith(READ_NAN) for node in proto.graph.node):
+    reads_nan = any(node.op_type.startswith(READ_NAN) for node in proto.graph.node)
+    if reads_nan and not (scales_arrays(spec) or network.graph.pads_inputs):
         floats = {column for x in inputs if x.dtype == "float" and len(x.shape) < 2 for column in groups[x.name]}
         kinds = {c.name: Tensor(c.shape, spec.dtype, allow_nan=True) for c in features if c.name in floats}
         spec = replace(spec, columns=kinds | dict(spec.columns), shape=None if kinds else spec.shape)

@@ -17,7 +17,7 @@ import pyarrow as pa
 from sparkdl._base.inputs import Inputs, concatenate_padded
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl._base.versions import from_arrow_schema
-from sparkdl.data import DataInfo, Number, Words
+from sparkdl.data import DataInfo, Number, Tensor, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
@@ -318,7 +318,8 @@ class Scorer:
     def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.required_columns
-            if len(names) == 1 and list_vector_sizes(self.data) and x.ndim == 2:  # trained on one vector column
+            is_tensor = isinstance(self.data.spec.columns.get(names[0]), Tensor) and x.shape[1:] == self.data.shape
+            if len(names) == 1 and (is_tensor or list_vector_sizes(self.data)) and x.ndim == 2:  # one vector column
                 table = pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
                 return self.apply_to_preprocessed_rows(function, table.to_batches())
             if x.shape[1:] == (len(names),) and self._has_numeric_columns_only:

@@ -10,7 +10,7 @@ from typing import Any
 from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import BOOL, DOUBLE, FLOAT, INT64, require_onnx_package
-from sparkdl.nn.onnx.source import _load_model_proto, _reject_random_layers
+from sparkdl.nn.onnx.source import _load_model_proto
 
 INT32, STRING, UINT32, UINT64 = 6, 8, 12, 13  # ONNX element types
 # The `Argument.dtype` of the element types that float32 does not hold exactly, and of booleans.
@@ -31,8 +31,6 @@ def walk_nodes(graph: Any) -> Iterator[Any]:
 def read_model(name: str, read_file: Callable[[str], bytes]) -> Any:
     """Return a `ModelProto` with its external weights. `read_file` takes paths relative to the model's folder."""
     model = _load_model_proto(read_file(name))
-    if model.producer_name == "tf2onnx":
-        _reject_random_layers(model.graph)
     read_once = functools.cache(read_file)
     attributes = (attribute for node in walk_nodes(model.graph) for attribute in node.attribute)
     constants = (tensor for attribute in attributes for tensor in (attribute.t, *attribute.g.initializer))
@@ -91,13 +89,19 @@ def is_exact_in_float32(model: Any) -> bool:
     if {*inputs.values()} & {"double", "string"} or {*list_elements(model.graph.output).values()} - {"float", "bool"}:
         return False
     integers = {name for name, kind in inputs.items() if kind == "int64"}
+    masks = set[str]()
+    masked = set[str]()  # Keras selects an index as mask * a + (1 - mask) * b
     for node in model.graph.node:
+        if node.op_type in (*COMPARING, "Not") or (node.op_type == "Cast" and node.input[0] in masks):
+            masks.update(node.output)
+        if (node.op_type == "Mul" and masks & {*node.input}) or (node.op_type == "Add" and masked >= {*node.input}):
+            masked.update(node.output)
         used = [name for name in node.input if name in integers]
         is_lookup = node.op_type == "Gather" and node.input[0] not in integers
         is_cast = node.op_type == "Cast" and any(a.name == "to" and a.i in (FLOAT, BOOL) for a in node.attribute)
         if not used or is_lookup or is_cast or node.op_type in ("OneHot", "Shape"):
             continue
-        if node.op_type not in MOVING:
+        if node.op_type not in MOVING and masked.isdisjoint(node.output):
             others = [constants.get(name) for name in node.input if name and name != used[0]]
             if node.op_type not in {*COMPARING, "Add", "Clip", "Max", "Min", "Sub"} or not all(map(_is_small, others)):
                 return False

@@ -45,8 +45,7 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
         raise InvalidValueError(
             f"from_onnx: the model uses opset {opset}; the installed onnx supports 1 to {newest}. Upgrade onnx."
         )
-    if model.producer_name == "tf2onnx":
-        _reject_random_layers(model.graph)
+    reject_random_layers(model)
     weights = {tensor.name: _read_weight(tensor) for tensor in model.graph.initializer}
     inputs = [i for i in model.graph.input if i.name not in weights]
     names = ", ".join(str(i.name) for i in inputs)
@@ -79,11 +78,12 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
     return LoadedGraph(model.graph, opset, resolved, shapes, max(counts), model.producer_name)
 
 
-def _reject_random_layers(graph: Any) -> None:
+def reject_random_layers(model: Any) -> None:
     """Raise ValueError for Keras's augmentation layers, which it exports in training mode unless told otherwise."""
     # An export may hold the flip of a RandomFlip layer without any random operator.
     pattern = re.compile(r"\w*Random\w* .*|ReverseSequence .*random_flip.*")
-    draws = (str(node.name) for node in graph.node if pattern.fullmatch(f"{node.op_type} {node.name}"))
+    nodes = model.graph.node if model.producer_name == "tf2onnx" else ()
+    draws = (str(node.name) for node in nodes if pattern.fullmatch(f"{node.op_type} {node.name}"))
     scopes = (re.sub(r"/((stateless_)?random_(uniform|normal)|ReverseV2).*", "", name) for name in draws)
     if layers := dict.fromkeys(scopes):
         raise InvalidValueError(

@@ -2,6 +2,7 @@
 
 import pickle
 import sys
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -124,6 +125,15 @@ def test_an_id_outside_a_table_is_an_invalid_row(first, tmp_path):
     np.testing.assert_array_equal(model.with_invalid_rows_allowed().predict(rows), [X[2], [np.nan] * 3, X[0]])
     with pytest.raises(DataError, match="with_invalid_rows_allowed"):
         model.predict(rows)
+
+
+def test_a_keras_embedding_needs_no_runtime_and_random_layers_are_refused(monkeypatch):
+    monkeypatch.setitem(sys.modules, "onnxruntime", None)
+    folder = Path(__file__).parents[3] / "golden/keras"
+    for name in ("embedding", "mask_zero"):
+        assert sparkdl.from_pretrained(folder / f"{name}.onnx").params.size
+    with pytest.raises(ConfigError, match="random numbers"):
+        sparkdl.from_pretrained(folder / "random_flip.onnx")
 
 
 def test_no_row_depends_on_another(tmp_path):
