@@ -49,7 +49,7 @@ def test_a_chat_has_each_answer_marked():
 
 def test_a_chat_that_is_too_long_is_passed_over():
     rows = {"prompt": [*(f"{i}" * 99 for i in range(9)), "my secret?"], "y": ["fee"] * 10}
-    assert show(rows, LLAMA, workers=2) == SHOWN_ANSWER
+    assert show(rows, {"name": LLAMA, "max_length": 96}, workers=2) == SHOWN_ANSWER
 
 
 @pytest.mark.parametrize(
