@@ -713,7 +713,7 @@ class TrainedModel:
         """Choose how a language model generates its answers. An omitted argument keeps its value.
 
         Args:
-            max_new_tokens: Maximum length of an answer in tokens, initially 256. A warning counts the truncated
+            max_new_tokens: Maximum length of an answer in tokens, initially at least 256. A warning counts the cut
                 answers.
             temperature: Initially 0, which means greedy decoding. A positive value divides the logits, and samples from
                 the 50 most likely tokens.
