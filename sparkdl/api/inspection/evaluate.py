@@ -20,7 +20,7 @@ from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import is_finished
-from sparkdl.errors import DataError
+from sparkdl.errors import DataError, InvalidRowError
 from sparkdl.strategies.copies import has_clusters
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
@@ -125,7 +125,12 @@ def sum_metrics(metrics: MetricSet, classes: int, scorer: Scorer, shard: int, ba
     metrics = _adapt_to_rows(metrics, classes, scorer.data)
     sums = metrics.create_accumulator(first_row=scorer.data.get_shard_start_row(shard))
     for x, y, w in batches:
-        metrics.update(sums, scorer.model.predict_raw(scorer.params, x, prepare=True), y, w)
+        try:
+            metrics.update(sums, scorer.model.predict_raw(scorer.params, x, prepare=True), y, w)
+        except InvalidRowError:
+            z = scorer._run_network(x)  # which raises unless such rows are skipped
+            if (kept := ~np.isnan(z).reshape(len(z), -1).any(axis=1)).any():
+                metrics.update(sums, z[kept], y[kept], None if w is None else w[kept])
     return sums
 
 

@@ -69,6 +69,7 @@ def test_a_pipeline_is_an_ordinary_classifier(tmp_path):
     assert served.predict(Query([{"age": 70, "city": "Rome"}], {})).tolist() == ["yes"]
     others = PEOPLE.assign(city=["Rome", "Bern", None])
     assert model.with_invalid_rows_allowed().predict_labels(others).tolist() == ["no", None, None]
+    assert model.with_invalid_rows_allowed().evaluate(others, workers=1)["accuracy"] == 1
     with pytest.raises(ConfigError, match="cannot be trained"):
         sparkdl.fit(PEOPLE, weights=model)
 
