@@ -91,6 +91,7 @@ class RunOptions(NamedTuple):
         imports_training_step: Whether a `LightningModule` trains with its `training_step`, and a module keeps the task.
         scores_positive_class: Whether "f1", "precision" and "recall" of two classes do so, instead of averaging both.
         rate_chooses_tuning: Whether a low learning rate tunes all weights of a pretrained model instead of adapters.
+        checks_int8: Whether a pretrained model trains in int8 only after a check of its gradient.
     """
 
     learns_full_state: bool = True
@@ -99,6 +100,7 @@ class RunOptions(NamedTuple):
     imports_training_step: bool = True
     scores_positive_class: bool = True
     rate_chooses_tuning: bool = True
+    checks_int8: bool = True
 
 
 def flatten_settings(**sections: Any) -> Settings:

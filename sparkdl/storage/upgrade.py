@@ -311,6 +311,7 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
             "imports_training_step": revision >= 5,
             "scores_positive_class": False,
             "rate_chooses_tuning": False,
+            "checks_int8": False,
         }
     return settings
 

@@ -20,7 +20,7 @@ from sparkdl.fitting.arguments.habits import list_habit_warnings
 from sparkdl.fitting.arguments.loss_groups import warn_of_few_negatives
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.arguments.settings import FitSettings
-from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
+from sparkdl.fitting.arguments.torch.lightning import add_step_values
 from sparkdl.fitting.arguments.torch.splitting import (
     MAX_DIFFERENCE,
     check_buffer_rules,
@@ -162,27 +162,6 @@ class FitPlan:
         return "; ".join(parts)
 
 
-def write_shards_and_plan(
-    request: FitRequest, resolve: Callable[..., FitRequest], resources: ExitStack
-) -> tuple[FitRequest, Dataset, FitPlan]:
-    """Write the shards and plan the fit. Return (request, dataset, plan). The shards last until `resources` closes.
-
-    If planning fails with the `training_step` of a `LightningModule`, it is retried with a new request from `resolve`
-    that does not use `training_step`. The returned request is the one that was planned.
-    """
-    try:
-        dataset = resources.enter_context(read_data(request))
-        return request, dataset, plan_training(request, dataset)
-    except ConfigError as error:
-        if request.module is None or not request.module.runs_step:
-            raise
-        resources.close()
-        with suppress(ConfigError):  # the first error is then the one to report
-            request = resolve(importer=partial(import_network_and_loss, step_failure=error))
-            return write_shards_and_plan(request, resolve, resources)
-        raise
-
-
 def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     """Plan a fit on data that has been read.
 
@@ -200,8 +179,8 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     if get_traits(cluster.strategy).count_replicas is not None:
         cluster = replace(cluster, hosts=count_hosts(dataset.backend))
     plan = plan_for_data(request, dataset.shards.info, cluster, dataset.count_bytes(), dataset.start)
-    is_resumed = dataset.start.get_stored_values(dataset.shards.info) is not None
-    if plan.fit_spec.training.int8 and request.settings.training.int8 is None and not is_resumed:
+    is_open = dataset.start.options.checks_int8 and dataset.start.get_stored_values(dataset.shards.info) is None
+    if plan.fit_spec.training.int8 and request.settings.training.int8 is None and is_open:
         plan = _confirm_int8(plan, dataset)
     fit_spec = plan.fit_spec
     if isinstance(fit_spec.model.net, OperatorGraph):
@@ -257,6 +236,7 @@ def plan_for_data(
     settings = request.settings
     constraints = find_constraints(request, start, cluster.strategy)
     choice, rule_values, departures = choose_hyperparameters(request, info, cluster.strategy, start, constraints)
+    choice = choice._replace(fit_spec=add_step_values(request.module, choice.fit_spec))
     workload = measure_workload(choice.fit_spec, request.freeze, shard_bytes, strategy=cluster.strategy)
     wanted = choose_workers(cluster, choice.fit_spec, workload)
     synchronous = choice.fit_spec
