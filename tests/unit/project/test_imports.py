@@ -109,6 +109,7 @@ LIBRARIES = {
     "PIL": {"_base"},
     "python_calamine": {"data"},
     "onnx": {"nn"},
+    "onnxruntime": {"api"},
     "torch": {"nn"},
     "optuna": {"samplers"},
     "faiss": {"apps"},
