@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl._base.sql_keys import find_key_literals
 from sparkdl.errors import SparkdlError, TrainingError
 
@@ -146,7 +147,7 @@ def add_site_patterns(for_options: Mapping[str, str], for_text: Mapping[str, str
             try:
                 patterns.add(re.compile(expression))
             except re.error as e:
-                log.warning("sparkdl cannot apply %s, because Python does not support its syntax: %s", key, e)
+                inform(log, "sparkdl cannot apply %s, because Python does not support its syntax: %s", key, e)
 
 
 def _filter_pyspark_error_logs() -> None:

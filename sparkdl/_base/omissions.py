@@ -20,6 +20,7 @@ from sparkdl._base.fields import (
     OverridableDefaultStr,
     OverridableDefaultTuple,
 )
+from sparkdl._base.logs import question
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +85,8 @@ def warn_of_lost_omissions(spec: Any, training: Any, strategy: Any) -> None:
     """Warn if a copy through `asdict` and JSON has turned omitted settings into explicit ones."""
     for settings in (spec, training, strategy, getattr(strategy, "outer", None)):
         if names := list_lost_omissions(settings):
-            log.warning(
+            question(
+                log,
                 "This %s is a copy through dataclasses.asdict, in which omitted settings count as set: %s. The model "
                 "may be worse than with the original's defaults. Remove those arguments, or copy with to_dict.",
                 type(settings).__name__,

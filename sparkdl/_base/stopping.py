@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from types import FrameType
 
 from sparkdl._base.counting import use_value
+from sparkdl._base.logs import inform
 from sparkdl.errors import Cancelled, TrainingError
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ class StopRequest:
             return
         self.error = error
         if self.signal is None:
-            log.warning("stopping: %s", error)
+            inform(log, "stopping: %s", error)
         for listener in self.listeners[:]:
             listener()
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from sparkdl._base.codec.schema import NotSerializableError
 from sparkdl._base.fields import check_choice
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.custom_code import has_custom_code
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
@@ -603,9 +604,9 @@ class TrainedModel:
             raise ConfigError("A language model has no encoder. To export the model, call save_pretrained.")
         encoder = embeddings.get_encoder(self.scorer, column)
         if encoder.is_quantized:
-            log.warning("the encoder's weights are rounded to int8. For exact ones, use the model before quantized()")
+            question(log, "the encoder's weights are rounded to int8. For exact ones, use the model before quantized()")
         if encoder.head:
-            log.warning("the encoder lacks the head that predicts %r. save_pretrained keeps it", self.data.spec.label)
+            inform(log, "the encoder lacks the head that predicts %r. save_pretrained keeps it", self.data.spec.label)
         return encoder.remove_head()
 
     def save_pretrained(
@@ -701,9 +702,10 @@ class TrainedModel:
         model, params = quantize_model(layered.model, layered.params)
         data = quantize_frozen_encoders(self.data)
         if not (model.constants or any(encoder.is_quantized for encoder in data.encoders.values())):
-            log.warning(
+            inform(
+                log,
                 "int8 quantization has no effect: the model has no weight matrix of at least 64 x 64, and no wide "
-                "convolution."
+                "convolution.",
             )
         return replace(self, model=model, params=params, data=data, verdict=None)
 

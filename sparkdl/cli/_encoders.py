@@ -7,6 +7,7 @@ import logging
 import os
 from pathlib import Path
 
+from sparkdl._base.logs import inform
 from sparkdl.cli._image_columns import reads_image_folder
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.config.load import apply_override, parse_file
@@ -43,7 +44,7 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
         except (ConfigError, MissingDependencyError) as e:
             if is_folder and isinstance(e, ConfigError):
                 raise
-            log.warning("The encoder %r is not shipped, so the driver must find it by itself. %s", name, e)
+            inform(log, "The encoder %r is not shipped, so the driver must find it by itself. %s", name, e)
         else:
             models.append(ShippedModel(name, revision, None if is_folder else source.revision, files))
     return write_archive(staging_dir, models).as_uri() if models else None

@@ -8,6 +8,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl._base.resources import is_cluster_driver
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.data.io.image_files import LABEL
@@ -76,7 +77,8 @@ def warn_unless_shipped(column: str, encoder: str, revision: str) -> None:
     from sparkdl.pretrained.shipped import find_shipped_model
 
     if find_shipped_model(encoder, revision or None) is None:
-        log.warning(
+        inform(
+            log,
             "the driver must download %s. If it has no connection, submit with --set %s, which ships the encoder",
             encoder,
             f"data.columns.{column}.encoder={encoder}",

@@ -17,6 +17,7 @@ from contextlib import closing, contextmanager, suppress
 import pyarrow as pa
 
 from sparkdl._base.counting import COUNTER, RowCounter, show_count, use_value
+from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
@@ -100,7 +101,7 @@ def _continue_scoring(
     positions, stored = _read_predictions(progress)
     if positions:
         rows = sum(part.num_rows for part in read_parts() if not positions.keys() >= {*_hash_rows(scorer, part)})
-        log.warning("Continuing a stopped job: %s rows are left to score", f"{rows:,}")
+        inform(log, "Continuing a stopped job: %s rows are left to score", f"{rows:,}")
     counter = RowCounter("scoring", rows)
     done = 0
     # A frozen encoder would count the rows too.

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config, to_dict
@@ -74,7 +75,7 @@ def finish_logging(config: Config) -> bool:
     tracker = create_trackers(config.tracking)[0]
     tracker.load(pending)
     log_results(config, [tracker], load(folder), pending["metrics"])
-    log.warning("Nothing was trained. The model that an earlier run has saved in %s is now logged to MLflow", folder)
+    inform(log, "Nothing was trained. The model that an earlier run has saved in %s is now logged to MLflow", folder)
     return True
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl._base.text import format_table
 from sparkdl.cli.command import add_config_options, add_master_option, add_verbose_option, start_session
 from sparkdl.config import load
@@ -144,11 +145,11 @@ def _decide(registry: Registry, args: argparse.Namespace) -> str:
         after = [entry.partition for entry in registry.read_status().quarantine if entry.version]
         if held := [value for value in after if value not in before]:
             command = shlex.join(["sparkdl", "registry", "accept", str(redact(args.registry)), *held])
-            log.warning(
-                "The partitions that the withdrawn versions learned are quarantined. To release them: %s", command
+            inform(
+                log, "The partitions that the withdrawn versions learned are quarantined. To release them: %s", command
             )
         if released := sorted(before - {*after}):
-            log.warning("The production version has learned %s, which left the quarantine", ", ".join(released))
+            inform(log, "The production version has learned %s, which left the quarantine", ", ".join(released))
     return f"version {version.name}, as of {version.about.get('as_of')}, is now in production"
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.api.inspection.report import is_report
 from sparkdl.api.inspection.shareable import build_shareable_report
@@ -119,7 +120,7 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
             try:
                 _save_privately(model, place)
             except Exception as other:
-                log.warning("the model could not be written to %s either: %s", place, other)
+                inform(log, "the model could not be written to %s either: %s", place, other)
             else:
                 raise TrainingError(f"The model could not be written to {path} ({e}). It was saved to {place}.") from e
         raise
@@ -154,7 +155,7 @@ def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
         build_shareable_report(model, data).save(path)
         _copy_model_access(path)
     except Exception as e:
-        log.warning("the report of the model could not be written: %s: %s", type(e).__name__, e)
+        inform(log, "the report of the model could not be written: %s: %s", type(e).__name__, e)
         return None
     return path
 

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from string import Template
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -65,7 +66,8 @@ def check_spark_submit() -> None:
         raise ConfigError("spark-submit is neither on the PATH nor in the pyspark package. Set SPARK_HOME.")
     folder = find_conf_folder()
     if not folder.is_dir() and ("$" in str(folder) or not (find_spark_home() / "jars").is_dir()):
-        log.warning(
+        inform(
+            log,
             "Cannot tell which Spark defaults %s uses, so the site's master is not seen and its lists of shipped files "
             "may be replaced. Set SPARK_HOME or SPARK_CONF_DIR.",
             script,

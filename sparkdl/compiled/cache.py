@@ -24,6 +24,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl.compiled.fingerprint import _hash_portable_target, hash_compile_target
 
 log = logging.getLogger(__name__)
@@ -180,7 +181,8 @@ def _compute_checksum(path: Path, payload: bytes) -> bytes:
 
 @functools.cache
 def _warn_not_cached(cause: str) -> None:
-    log.warning(
+    inform(
+        log,
         "Compiled kernels cannot be cached (%s), so every new process compiles them again. Set NUMBA_CACHE_DIR to a "
         "writable local folder (on Spark: spark.executorEnv.NUMBA_CACHE_DIR).",
         cause,

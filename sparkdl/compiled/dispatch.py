@@ -23,6 +23,7 @@ from typing import ParamSpec, TypeVar
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._base.logs import inform
 from sparkdl.compiled.fingerprint import hash_all_kernels, hash_compile_target
 from sparkdl.compiled.jit import KernelError
 from sparkdl.errors import InvalidValueError
@@ -212,4 +213,4 @@ def _are_kernels_usable() -> bool:
 
 
 def _warn_of_fallback(problem: str) -> None:
-    log.warning("Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)
+    inform(log, "Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)

@@ -12,6 +12,7 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.fingerprint import cpu_features
@@ -88,7 +89,7 @@ def _verify_tiles() -> bool:
         abandon_kernels(error)
         return False
     if not is_exact:
-        log.warning("AMX gave wrong products on this host, so it is not used. Set SPARKDL_AMX=0 to skip this check.")
+        inform(log, "AMX gave wrong products on this host, so it is not used. Set SPARKDL_AMX=0 to skip this check.")
     return is_exact
 
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl._base.security import get_security
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
@@ -56,7 +57,8 @@ class DashboardRegistry:
         """
         guard = get_security().ui_guard
         if guard and host not in LOOPBACK:
-            log.warning(
+            inform(
+                log,
                 "the dashboard listens on localhost instead of %s, because it cannot apply %s. Use an SSH tunnel",
                 host,
                 guard,
@@ -74,7 +76,7 @@ class DashboardRegistry:
             try:
                 return DashboardHttpServer(host, candidate, self._route_request)
             except OSError as e:
-                log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
+                inform(log, "the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None
 
     def _route_request(self, path: str, query: dict[str, str]) -> ResponseBody | None:

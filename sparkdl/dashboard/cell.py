@@ -13,6 +13,7 @@ from typing import Any
 
 from typing_extensions import Self
 
+from sparkdl._base.logs import inform
 from sparkdl.dashboard.card import MAX_TEXT_CHARS, FitNotes, render_fit
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.log_capture import LogEntry, listener
@@ -66,7 +67,7 @@ class CellDisplay:
         self.dashboard = ""  # a saved notebook must not keep the token
         if not self._publish():
             for text in self._warnings:
-                log.warning("%s", text)
+                inform(log, "%s", text)
 
     def show_settings(self, plan: str, settings: Sequence[tuple[str, str, str]]) -> None:
         """Add the plan's summary, and the key, the value and the source of each setting."""

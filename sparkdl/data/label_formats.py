@@ -16,6 +16,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, normalize_number_or_date_strings
 from sparkdl.errors import DataError
 
@@ -71,7 +72,7 @@ class FormatEvidence:
             )
             if not is_stored:
                 raise DataError(message)
-            log.warning("%s", message)
+            inform(log, "%s", message)
 
 
 def get_label_format(detected: Mapping[str, Any], label: str) -> str:

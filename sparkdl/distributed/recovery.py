@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.worker.link import DriverConnection
@@ -35,7 +36,7 @@ def send_survivor_state(link: DriverConnection, run: TrainState, arrays: Mapping
         progress = run.get_progress_counters()
         link.send(MessageKind.SURVIVOR, {"run": progress}, {METRIC_SUMS: run.epoch_metrics, **arrays})
     except TrainingError as e:  # the driver is gone too
-        log.warning("a surviving worker's state did not reach the driver: %s", e)
+        inform(log, "a surviving worker's state did not reach the driver: %s", e)
 
 
 @dataclass(frozen=True)

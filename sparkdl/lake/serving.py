@@ -16,6 +16,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
 from sparkdl._base.credentials import SQL_MASK, is_masked, mask_keys_in_errors, redact
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import DataQualityChecksConfig, LakeConfig
@@ -342,7 +343,7 @@ def _restore_lake_config(
     redact(stored.get("sql"), "lake.sql")  # registers the secrets, so that error messages mask them
     options = {**stored.get("options", {}), **overrides}
     if masked := [name for name, value in options.items() if is_masked(value)]:
-        log.warning("The registry does not store %s; using credentials from the environment", ", ".join(masked))
+        inform(log, "The registry does not store %s; using credentials from the environment", ", ".join(masked))
     settings = {**stored, "options": {name: value for name, value in options.items() if name not in masked}}
     if path is not None:
         settings["path"] = path if is_remote(str(path)) or str(path).startswith("file:") else os.path.abspath(path)

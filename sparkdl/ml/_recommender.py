@@ -15,6 +15,7 @@ from pyspark.ml.param.shared import HasPredictionCol
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
+from sparkdl._base.logs import question
 from sparkdl._base.versions import create_dataframe
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.recommendation import factors
@@ -107,7 +108,7 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
 
     def _drop_ignored_params(self, params: dict[str, Any]) -> dict[str, Any]:
         if ignored := [name for name in SOLVER_PARAMS if params.pop(name, None) is not None]:
-            log.warning("ignoring %s, which only ALS's solver uses", ", ".join(ignored))
+            question(log, "ignoring %s, which only ALS's solver uses", ", ".join(ignored))
         return params
 
     def _fit(self, dataset: DataFrame) -> NeuralNetworkRecommendationModel:

@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from pyspark.ml.param import Params
 from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, MLWriter
 
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import ConfigError, ModelFormatError
@@ -119,7 +120,7 @@ class StageWriter(MLWriter):
                 value = value | {"metrics": [metric for metric in value["metrics"] if metric not in custom]}
                 if custom and not is_fitted_model:  # the trained model warns of them
                     names = ", ".join(metric.name for metric in custom)
-                    log.warning("custom metrics are not saved with the estimator: %s. Set them after loading", names)
+                    inform(log, "custom metrics are not saved with the estimator: %s. Set them after loading", names)
             try:
                 json.dumps(value)
             except TypeError as e:

@@ -9,6 +9,7 @@ from types import FrameType
 
 import numpy as np
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 
 log = logging.getLogger(__name__)
@@ -31,10 +32,11 @@ class RawInputCheck:
         if self.has_warned or not x.size or _is_called_by_package() or not self._looks_raw(x[:CHECKED_ROWS]):
             return
         self.has_warned = True
-        log.warning(
+        question(
+            log,
             "model.model takes standardized inputs, because its fit has scaled the features; got values that look raw, "
             "so the outputs will be wrong. Call model.predict(x), or pass model.data.preprocess(x). To train on raw "
-            "values, set data.scale = 1"
+            "values, set data.scale = 1",
         )
 
     def _looks_raw(self, x: Array) -> bool:

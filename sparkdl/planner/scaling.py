@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.text import format_table
 from sparkdl.config import Config
 from sparkdl.config.sections import SimulateConfig
@@ -83,7 +84,7 @@ def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Itera
     if errors and not rows:
         raise next(iter(errors.values()))
     for size, error in errors.items():
-        log.warning("Skipping %s workers: %s", f"{size:,}", error)
+        inform(log, "Skipping %s workers: %s", f"{size:,}", error)
     return rows
 
 

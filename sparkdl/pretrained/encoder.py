@@ -19,6 +19,7 @@ from safetensors.numpy import save
 from sparkdl import nn
 from sparkdl._base.counting import RowCounter, add_rows, show_count
 from sparkdl._base.fields import check_choice
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
@@ -207,7 +208,7 @@ class Encoder:
                 chunks.append(self.embed_preprocessed(self.processor(batch)))
                 chunks[-1][[image is None for image in batch]] = 0
         if truncated:
-            log.warning("%d of %d texts were truncated to %d tokens", truncated, sum(map(len, chunks)), *self.in_shape)
+            inform(log, "%d of %d texts were truncated to %d tokens", truncated, sum(map(len, chunks)), *self.in_shape)
         return np.concatenate(chunks)
 
     def embed_preprocessed(self, x: Array) -> Array:
@@ -304,7 +305,8 @@ class Encoder:
         :meta private:
         """
         if (dropped := heads.find_head(self.configs[CONFIG])) not in (None, self.head):
-            log.warning(
+            question(
+                log,
                 "%s is loaded without its head, which classifies %s. sparkdl.from_pretrained keeps the head",
                 self.name,
                 dropped,
@@ -355,7 +357,7 @@ class Encoder:
         if self.head == "words":
             encode = load_tokenizer(cast(Tokenizer, self.processor).definition).encode
             if encode(["a", "a"], is_pretokenized=True).ids != encode("a a").ids:
-                log.warning("%s was trained without add_prefix_space. In transformers, join its words by spaces", path)
+                inform(log, "%s was trained without add_prefix_space. In transformers, join its words by spaces", path)
         tensors = heads.name_tensors(config, layout, body, output)
         self._publish(os.fspath(path), heads.describe_head(config, self.head, output), tensors, overwrite)
 
@@ -370,7 +372,7 @@ class Encoder:
         elif self.head and self.processor.shorter_side is None:  # a regression never crops
             configs[PREPROCESSOR] = describe_stretching(self.processor, cast(ImageEncoder, self.net))
         elif self.head and self.processor.round_offset:
-            log.warning("transformers may crop one pixel away from timm, so its answers for %s can differ", path)
+            inform(log, "transformers may crop one pixel away from timm, so its answers for %s can differ", path)
         elif self.head:
             configs[PREPROCESSOR] = configs[PREPROCESSOR] | {ROUND_OFFSET: False}
         contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
@@ -447,7 +449,7 @@ class Encoder:
     def _dequantize_weights(self) -> dict[str, Array]:
         encoder = self.unquantized()
         if encoder.is_quantized:
-            log.warning("%s is exported with weights rounded to int8. For exact ones, export the original", self.name)
+            question(log, "%s is exported with weights rounded to int8. For exact ones, export the original", self.name)
         return {name: np.asarray(value) for name, value in encoder._require_weights().items()}
 
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from sparkdl._base.fields import PretrainedName
 from sparkdl._base.limits import format_bytes
+from sparkdl._base.logs import inform
 from sparkdl._base.resources import available_memory
 from sparkdl._base.text import format_names
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -230,7 +231,7 @@ def _check_unused_tensors(source: ModelSource, encoder: Encoder, names: Iterable
             "of layers and its options for biases"
         )
     if unused:
-        log.warning("%s stores tensors that its architecture does not use: %s", source.name, format_names(unused))
+        inform(log, "%s stores tensors that its architecture does not use: %s", source.name, format_names(unused))
 
 
 def _normalize_tensor_name(name: str, family: Architecture) -> str:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel
 from sparkdl.errors import DataError
 from sparkdl.serve.board import Board, VersionState
@@ -131,7 +132,7 @@ class ModelFollower:
         self.current = self._candidate
         self._candidate = None
         self._board.count_switch()
-        log.warning("now serving version %s", version)
+        inform(log, "now serving version %s", version)
         return state._replace(version=version, is_withdrawn=False)
 
     def _find_objection(self, candidate: LoadedModel) -> tuple[str, str]:

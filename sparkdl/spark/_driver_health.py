@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import MEMORY_ADVICE, SPARK_ENDED
 
@@ -96,7 +97,7 @@ class DriverHealth:
         for thread in list(threads)[self._known :]:
             self._known += 1
             error = self._threads.get(thread)
-            log.warning("thread %s of Spark's driver has died: %s", thread.getName(), error.toString())
+            inform(log, "thread %s of Spark's driver has died: %s", thread.getName(), error.toString())
             if "java.lang.OutOfMemoryError" in error.toString():
                 return str(thread.getName())
         return None

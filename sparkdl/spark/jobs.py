@@ -16,6 +16,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 from typing_extensions import Self
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import DataError
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ class SparkJobTracker:
         while (left := self.list_running_tasks()) and time.monotonic() < deadline:
             time.sleep(0.1)
         for executor in sorted({task.executor for task in left} - {"driver"}):
-            log.warning("executor %s does not answer; replacing it", executor)
+            inform(log, "executor %s does not answer; replacing it", executor)
             self._scala.killAndReplaceExecutor(executor)
             # The kill cannot reach a silent host, and tasks would wait for minutes to fetch that executor's blocks.
             with suppress(Exception):  # these are internal APIs, which a vendor's Spark may change

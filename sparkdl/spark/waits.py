@@ -16,6 +16,7 @@ from typing import Protocol
 
 from pyspark.sql import SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.errors import TrainingError
 from sparkdl.spark import jobs as spark_jobs
@@ -108,7 +109,8 @@ class WaitMonitor:
             self._warn_of_queue(self._stalled)
             self._cancel_if_hopeless(stalled_s, self._starved * POLL_S)
         elif not self.long_tasks and _is_due(self._stalled, SLOW_S, SLOW_S):
-            log.warning(
+            inform(
+                log,
                 "waiting for Spark to %s: no task has ended for %.0f s. If the data is not that large, look for a "
                 "stuck task or data source in the Spark UI.",
                 self.purpose,
@@ -118,7 +120,7 @@ class WaitMonitor:
     def _warn_of_queue(self, polls: int) -> None:
         if _is_due(polls, NOTICE_S, REPEAT_S) and self._number == max(_queued):
             cause = f"{self.jobs.explain_wait()} {self.advice}".rstrip()
-            log.warning("waiting for Spark to %s: no task has run for %.0f s. %s", self.purpose, polls * POLL_S, cause)
+            inform(log, "waiting for Spark to %s: no task has run for %.0f s. %s", self.purpose, polls * POLL_S, cause)
 
     def _cancel_if_hopeless(self, queued_s: float, starved_s: float) -> None:
         if starved_s >= NO_EXECUTORS_S:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO, Literal, NamedTuple, Protocol
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.storage.access import Access, read_local_access, set_local_access
 
@@ -363,9 +364,10 @@ def _copy_file(source: str, target: str, mode: Literal["wb", "xb"]) -> None:
 
 @functools.cache
 def _warn_no_rename() -> None:
-    log.warning(
+    inform(
+        log,
         "An output is on a mount that cannot rename, so it is copied into place, and a killed job may leave it "
-        "incomplete. If the mount is an object store, use the store's URL instead."
+        "incomplete. If the mount is an object store, use the store's URL instead.",
     )
 
 

@@ -17,6 +17,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, NamedTuple
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.upgrade import check_format_version
@@ -94,7 +95,7 @@ class Lock:
         with Lock(self.files, f"{self.path}.lock", self.what, 2 * LEASE_S):
             if self._read_owner_and_heartbeat() == stale:
                 owner = _format_owner(stale.owner)
-                log.warning("%s was in use by %s, which has stopped; taking over", self.what, owner)
+                inform(log, "%s was in use by %s, which has stopped; taking over", self.what, owner)
                 self.files.delete(self.path)
 
     def _try_create_lock_file(self) -> bool:
@@ -121,7 +122,7 @@ class Lock:
             beat += 1
             try:
                 if self._has_lost_ownership():
-                    log.warning("%s has been taken over by another job", self.what)
+                    inform(log, "%s has been taken over by another job", self.what)
                     return
                 self.files.write_bytes(f"{self.path}.alive", str(beat).encode())
             except Exception as e:  # a temporary storage failure must not end the job

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl.errors import ConfigError
 from sparkdl.storage.commit import Staging
 from sparkdl.storage.files import (
@@ -184,7 +185,7 @@ def find_complete_folder(files: Files, path: str, names: Collection[str]) -> str
             return path
         for backup in (*moved, *_list_earlier_remains(files, path, "old-")):
             if _is_complete(files, backup, names):
-                log.warning("The last write to %s was interrupted; using the previous contents in %s", path, backup)
+                inform(log, "The last write to %s was interrupted; using the previous contents in %s", path, backup)
                 return backup
     if moved:
         recover(files, path)

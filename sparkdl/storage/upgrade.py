@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal
 
+from sparkdl._base.logs import question
 from sparkdl._base.text import AVERAGED_METRICS
 from sparkdl.errors import ModelFormatError, SparkdlError
 
@@ -142,7 +143,8 @@ def convert_defaults_version(version: int | None) -> dict[str, Any]:
 def warn_of_obsolete_keys(spec: Any) -> None:
     """Warn that an earlier `defaults_version` in a `DataSpec` no longer selects the hyperparameters."""
     if (version := spec.defaults_version) is not None and version < LAST_VERSION:
-        log.warning(
+        question(
+            log,
             "data.defaults_version = %d selects only how rows are read and split. The network and the training get "
             "today's defaults, so set the values that matter to you, and remove the key",
             version,

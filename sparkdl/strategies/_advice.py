@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from typing_extensions import Self
 
+from sparkdl._base.logs import question
 from sparkdl.backends.base import TaskSlots
 from sparkdl.strategies._local_steps import derive_period
 from sparkdl.train import FitSpec, TrainState
@@ -126,7 +127,8 @@ def advise_on_local_steps(fit_spec: FitSpec, record: Mapping[str, Any], traffic:
     # This ignores the fixed costs of allreduce's more frequent steps, hence the margin below.
     allreduce_s = (epoch_s - record["communication_s"]) / work + record["communication_s"] / traffic
     if traffic >= 1:
-        log.warning(
+        question(
+            log,
             "Local steps save no traffic here: the fit sends about %.1f times the bytes of allreduce. Set strategy = "
             '"allreduce", or raise strategy.period.',
             traffic,
@@ -146,7 +148,7 @@ def advise_on_local_steps(fit_spec: FitSpec, record: Mapping[str, Any], traffic:
 
 
 def _log_advice(message: str, lost_s: float) -> None:
-    log.log(logging.WARNING if lost_s > WARN_AFTER_S else logging.INFO, "%s", message)
+    question(log, "%s", message, quiet=lost_s <= WARN_AFTER_S)
 
 
 def _advise(finding: str, share: float, overhead_s: float, remedies: Sequence[Remedy]) -> bool:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.distributed.context import WorkerContext, split_rank_state
 from sparkdl.distributed.reduce.reduction import MEMORY
@@ -120,7 +121,8 @@ def drop_replicas(run: TrainState) -> None:
 def warn_of_drift(fit_spec: FitSpec, replicas: int, period: int, derived_period: int) -> None:
     """Warn if the replicas are known to drift so far apart that the model loses accuracy."""
     if replicas > 1 and period > COSTLY_PERIOD * derived_period:
-        log.warning(
+        question(
+            log,
             "strategy.period = %d is likely to cost accuracy: %d replicas that take %s steps should exchange weights "
             "about every %d. Compare the validation loss with allreduce's, or leave the period unset.",
             period,
@@ -129,7 +131,8 @@ def warn_of_drift(fit_spec: FitSpec, replicas: int, period: int, derived_period:
             derived_period,
         )
     if replicas > MANY_REPLICAS:
-        log.warning(
+        question(
+            log,
             "Local steps cost accuracy with more than %d replicas; this fit has %d. Use allreduce, or model averaging "
             "with several workers per host, which then share a replica.",
             MANY_REPLICAS,

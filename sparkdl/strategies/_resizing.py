@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 
+from sparkdl._base.logs import inform
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.strategies.base import Strategy
@@ -21,7 +22,7 @@ def is_finished(loop: TrainingLoop) -> bool:
 
 def replace_shards(shards: Shards, placement: Placement, backend: Backend, stack: ExitStack) -> Shards:
     """Regroup the rows for another number of workers. The new shards replace those that `stack` deletes."""
-    log.warning("continuing with %d workers instead of %d", len(placement.parts), len(shards.handles))
+    inform(log, "continuing with %d workers instead of %d", len(placement.parts), len(shards.handles))
     shards = backend.spread(shards, placement)
     stack.close()
     stack.callback(shards.delete)

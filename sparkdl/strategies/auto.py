@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
+from sparkdl._base.logs import inform
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.simulate import SimulatedStrategy
 from sparkdl.strategies.allreduce.strategy import AllReduce
@@ -30,7 +31,7 @@ class Auto(Strategy):
         obstacle = _find_reason_against_allreduce(workers, slots)
         if obstacle is not None:
             threads = slots.within == "process"  # no slowdown to warn of
-            log.log(logging.INFO if threads else logging.WARNING, "training by tree aggregation: %s", obstacle)
+            inform(log, "training by tree aggregation: %s", obstacle, quiet=threads)
             return TreeAggregate(), workers
         strategy, workers = AllReduce(on_insufficient_slots="tree_aggregate").plan(workers, slots)
         log.info("training by allreduce: %s can run at once", format_workers(workers))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
+from sparkdl._base.logs import question
 from sparkdl._base.omissions import apply_default
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
@@ -356,7 +357,8 @@ def warn_of_dense_updates(strategy: Strategy, fit_spec: FitSpec) -> None:
     if violated is None or replace(fit_spec, training=replace(sparse, virtual_workers=None)).sparse_embeddings is None:
         return
     cause = violated[1] if violated[1] is not SPARSE else violated[0].option
-    log.warning(
+    question(
+        log,
         "%s updates every row of the embedding tables, whereas the default strategy updates only the rows that a "
         "minibatch uses. With momentum, Adam or weight decay, the two give different weights. Set the training option "
         'embedding_updates="dense" to use dense updates with every strategy and silence this warning.',

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Literal, Protocol
 
 from sparkdl._base.fields import NATURAL, check_fields
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import (
     Backend,
@@ -188,7 +189,7 @@ class PeerStrategy(Strategy, ABC):
         if capacity is None or (workers or 1) <= capacity:
             return self, workers or usable
         if self.on_insufficient_slots == "run" and usable:
-            log.warning("training on %d workers instead of %d: there are no more task slots", usable, workers)
+            question(log, "training on %d workers instead of %d: there are no more task slots", usable, workers)
             return self, usable
         self._warn_of_fallback_or_raise(
             f"Training on {workers or 1} workers requires that many task slots at once; this cluster "
@@ -234,7 +235,7 @@ class PeerStrategy(Strategy, ABC):
                     log.info("the workers exited while the fit was being stopped: %s", failure.error)
                 elif isinstance(failure.error, InsufficientSlotsError):
                     if failure.transient:
-                        log.warning("another fit of this application holds the task slots; waiting for it")
+                        inform(log, "another fit of this application holds the task slots; waiting for it")
                         continue
                     if failure.error.started:
                         record_wait(backend, failure.error.started, self._choose_launch_wait_s(loop))
@@ -376,7 +377,8 @@ class PeerStrategy(Strategy, ABC):
         if failure.all_trained:  # asynchronous ranks also advance beside a rank that fails in every launch
             budget.record_progress(loop.run.step)
         budget.spend(failure.error)
-        log.warning(
+        inform(
+            log,
             "%s; resuming from %sepoch %d, step %d (restart %d of %d)",
             failure.error,
             "the surviving workers' state, " if recovered else "",
@@ -466,9 +468,10 @@ class PeerStrategy(Strategy, ABC):
         self._warn_of_fallback(problem)
 
     def _warn_of_fallback(self, problem: str) -> None:
-        log.warning("%s. Training by tree aggregation instead, which is slower.", problem)
+        inform(log, "%s. Training by tree aggregation instead, which is slower.", problem)
         if changes := self.describe_fallback_changes():
-            log.warning(
+            question(
+                log,
                 "The fallback to tree aggregation drops %s, so the trained weights can differ. To prevent this, set "
                 'on_insufficient_slots to "error" or "run".',
                 " and ".join(changes),

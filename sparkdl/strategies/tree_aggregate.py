@@ -20,6 +20,7 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._base.fields import NATURAL, POSITIVE, check_fields
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.core import tree_aggregate
@@ -117,9 +118,10 @@ class DriverSteps(StepRunner):
         self._pace = AdaptiveTimeout(timeout_s)
         self._evaluation_pace = AdaptiveTimeout(timeout_s)
         if not getattr(backend, "reuses_processes", True):
-            log.warning(
+            question(
+                log,
                 "spark.python.worker.reuse is false, so each Spark job of this fit starts new Python processes, which "
-                'takes seconds. Set it to true, or use strategy = "allreduce", which trains in one job.'
+                'takes seconds. Set it to true, or use strategy = "allreduce", which trains in one job.',
             )
 
     def evaluate(self, params: Array) -> Array:

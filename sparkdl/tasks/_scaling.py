@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.nn import MAE, AsinhScaled, Loss, MemberMean, Quantile
@@ -69,7 +70,8 @@ def _warn_of_extreme_targets(loss: Loss, label: str, sample: Array, std: Array) 
     for column, total in zip(np.sort(sample, axis=0).T, std, strict=True):
         core = column[tail:-tail]
         if 0 < MAX_TAIL_FACTOR * core.std() < total:
-            log.warning(
+            inform(
+                log,
                 "label %r: a few extreme values dominate %s. Nearly all rows lie between %.4g and %.4g, but the "
                 'standard deviation is %.4g. Remove them if they are errors, or predict the median with loss "mae".',
                 label,

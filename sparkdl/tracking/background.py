@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.logs import inform
 
 log = logging.getLogger(__name__)
 
@@ -53,4 +54,4 @@ class BackgroundQueue:
             try:
                 function()
             except Exception as e:
-                log.warning("%s request failed: %s", self.name, redact_text(str(e)))
+                inform(log, "%s request failed: %s", self.name, redact_text(str(e)))

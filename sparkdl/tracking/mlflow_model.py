@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.logs import inform
 from sparkdl.api.custom_code import list_model_classes
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.model import TrainedModel, load
@@ -177,7 +178,8 @@ def _list_custom_modules(model: TrainedModel) -> list[str]:
     task = get_task(model.data, model.model.loss)
     for cls in list_model_classes(model.model, task):
         if cls.__module__ == "__main__" or not getattr(sys.modules.get(cls.__module__), "__file__", None):
-            log.warning(
+            inform(
+                log,
                 "The MLflow model does not include the class %s, because it is defined in a script or notebook. Move "
                 "it to a module, or define it again before loading the model.",
                 cls.__name__,

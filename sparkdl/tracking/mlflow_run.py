@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel
 from sparkdl.errors import IncompleteError, InvalidValueError
 from sparkdl.tracking.background import BackgroundQueue
@@ -158,7 +159,7 @@ class MlflowRun(Tracker):
                 self._client.update_run(previous_id, status="RUNNING")
                 return previous_id
         except Exception as e:
-            log.warning("Cannot resume MLflow run %s, so starting a new one: %s", previous_id, redact_text(str(e)))
+            inform(log, "Cannot resume MLflow run %s, so starting a new one: %s", previous_id, redact_text(str(e)))
         experiment_id = ensure_experiment(self._client, self.experiment)
         new_run = self._client.create_run(experiment_id, run_name=self.name, tags={SOURCE_TAG: "sparkdl"})
         nonempty = {
@@ -191,8 +192,11 @@ class MlflowRun(Tracker):
             background.submit(partial(self._client.set_tag, self.run_id, tag, redact_text(reason)[:MAX_VALUE_LENGTH]))
         background.submit(partial(self._client.set_terminated, self.run_id, status))
         if not background.close(CLOSE_TIMEOUT_S):
-            log.warning(
-                "MLflow did not respond within %g s; run %s may lack its last metrics", CLOSE_TIMEOUT_S, self.run_id
+            inform(
+                log,
+                "MLflow did not respond within %g s; run %s may lack its last metrics",
+                CLOSE_TIMEOUT_S,
+                self.run_id,
             )
 
 

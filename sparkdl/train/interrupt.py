@@ -17,6 +17,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Literal, Protocol
 
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import StopRequest, use_stop_request
 from sparkdl.errors import Cancelled, Interrupted, TrainingError
 
@@ -57,7 +58,7 @@ def warn_of_earlier_result() -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         if _latest_result:
-            log.warning("this fit was stopped without a model; get_partial_result() returns that of an earlier fit")
+            inform(log, "this fit was stopped without a model; get_partial_result() returns that of an earlier fit")
         raise
 
 
@@ -111,7 +112,7 @@ def _handle_signals(run: Stoppable, request: StopRequest, cancels_jobs: bool) ->
     def handle_stop_signal(signum: int, frame: FrameType | None) -> None:
         if request.signal is not None:
             raise KeyboardInterrupt
-        log.warning(STOPPING)
+        inform(log, STOPPING)
         request.signal = signum
         run.signal = signum
         run.stop(INTERRUPTED)
@@ -175,7 +176,7 @@ def propagate_signal(signum: int | None, message: str, result: Any) -> None:
     if signum is None:
         return
     if signum == signal.SIGTERM:
-        log.warning("%s; terminating because of SIGTERM", message)
+        inform(log, "%s; terminating because of SIGTERM", message)
         os.kill(os.getpid(), signum)
     _latest_result.append(result)
     raise Interrupted(f"{message}. {RESULT_HINT}", result)

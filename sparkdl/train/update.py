@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
@@ -168,5 +169,5 @@ def check_finite_or_record_skip(fit_spec: FitSpec, run: TrainState, loss: float,
             'with training.clip_norm, scale the features, or set training.on_nonfinite = "skip".'
         )
     run.skipped += 1
-    log.warning("skipped a non-finite update at %s (%d so far)", details, run.skipped)
+    question(log, "skipped a non-finite update at %s (%d so far)", details, run.skipped)
     return False

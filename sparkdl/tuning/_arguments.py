@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Label
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.backends import LocalBackend
@@ -89,7 +90,7 @@ def _adapt_to_one_worker(strategy: Strategy) -> Strategy:
         get_traits(strategy).check_backend(backend)
         strategy.placement(1)
     except (ConfigError, ValueError) as e:
-        log.warning("each trial has one worker, so the trials train without %s: %s", type(strategy).__name__, e)
+        question(log, "each trial has one worker, so the trials train without %s: %s", type(strategy).__name__, e)
         return Auto()
     return strategy
 

@@ -21,6 +21,7 @@ from pyspark import InheritableThread
 from pyspark.sql import SparkSession
 
 from sparkdl._base.limits import MAX_TRIALS, check_limit
+from sparkdl._base.logs import inform, question
 from sparkdl._base.omissions import warn_of_lost_omissions
 from sparkdl._base.resources import available_cpus
 from sparkdl._base.typing import Label
@@ -225,7 +226,7 @@ def fit_ensemble(
     result = search(data, net, spec, space, sampler=GridSearch(), ensemble=members, **arguments)
     failures = [record.error for record in result.records if record.error is not None]
     if failures:
-        log.warning("%d of %d ensemble members failed and were dropped: %s", len(failures), members, failures[0])
+        inform(log, "%d of %d ensemble members failed and were dropped: %s", len(failures), members, failures[0])
     return replace(result.model, stop_reason=result.stop_reason)
 
 
@@ -425,7 +426,7 @@ def _select_members(models: Sequence[TrainedModel], limits: SizeLimits) -> list[
         combined = ensemble([models[i] for i in kept])
         if (excess := limits.describe_excess(combined.model, combined.data)) is None:
             break
-        log.warning("the ensemble drops the worst of its %d members, because %s", len(kept), excess)
+        question(log, "the ensemble drops the worst of its %d members, because %s", len(kept), excess)
         kept.pop()
     return kept
 

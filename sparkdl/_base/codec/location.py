@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact, redact_text
 from sparkdl._base.limits import MAX_CONFIG_DEPTH
+from sparkdl._base.logs import question
 from sparkdl._base.text import suggest_name
 from sparkdl.errors import ConfigError
 
@@ -202,8 +203,8 @@ class ConfigLocation(NamedTuple):
         dropped = [key for key in table if key in unused and (old_class_keys is None or key in old_class_keys)]
         if dropped:
             keys = ", ".join(self.locate_child(key).key for key in dropped)
-            log.warning(
-                "%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(class_key))
+            question(
+                log, "%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(class_key))
             )
         return {key: value for key, value in table.items() if key not in dropped}
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pyspark import Accumulator, AccumulatorParam, TaskContext
 from pyspark.sql import SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl.data.stats import dataset
 from sparkdl.data.tabular import records, warnings
 from sparkdl.spark.jobs import is_connect_session
@@ -27,7 +28,7 @@ class _FirstMessages(AccumulatorParam[Messages]):
 
     def addInPlace(self, value1: Messages, value2: Messages) -> Messages:
         for key in sorted(value2.keys() - value1.keys()) if TaskContext.get() is None else ():
-            log.warning("%s", value2[key])
+            inform(log, "%s", value2[key])
         return value2 | value1
 
 

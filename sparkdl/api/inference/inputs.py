@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from sparkdl._base.images import encode_png
 from sparkdl._base.inputs import Inputs
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import read_rows
@@ -128,7 +129,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     if is_one_text(x, info) and isinstance(kinds[0], Text) and PATH_LIKE.fullmatch(x):
         raise DataError(f"{x!r} looks like a path, but does not exist. To score it as a text, pass [{x!r}].")
     if isinstance(kinds[0], Text | Chat) and _may_be_sentence(x) and not is_one_text(x, info):
-        log.warning("%.80r is read as a path. To score it as a text, pass it in a list", x)
+        inform(log, "%.80r is read as a path. To score it as a text, pass it in a list", x)
     is_one_chat = isinstance(kinds[0], Chat) and is_message(first)
     if is_one_text(x, info) or is_one_chat or is_instance(x, "PIL.Image", "Image"):
         return _list_values([x], info)

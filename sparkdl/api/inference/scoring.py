@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.inputs import Inputs, concatenate_padded
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl._base.versions import from_arrow_schema
 from sparkdl.data import DataInfo, Number, Tensor, Words
@@ -483,11 +484,12 @@ class Scorer:
 def log_unseen_categories(counts: dict[str, int], total_rows: int) -> None:
     """Log each column's fraction of rows with a category not seen in training. Warn if the fraction is high."""
     if shares := {name: count / total_rows for name, count in counts.items() if count}:
-        log.log(
-            logging.WARNING if max(shares.values()) >= UNSEEN_WARNING_SHARE else logging.INFO,
+        inform(
+            log,
             "Categories outside the training vocabulary were scored as unknown. Share of %s rows: %s",
             f"{total_rows:,}",
             ", ".join(f"{name!r} {share:.1%}" for name, share in shares.items()),
+            quiet=max(shares.values()) < UNSEEN_WARNING_SHARE,
         )
 
 

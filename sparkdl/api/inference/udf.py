@@ -11,6 +11,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql import Column, SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
     find_task_time_zone,
@@ -45,7 +46,8 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     scorer = replace(scorer, outputs=OutputColumns(**selected))
     if scorer.row_cost.is_expensive:
         tasks = TEXT_WAVES * count_slots(spark)
-        log.warning(
+        inform(
+            log,
             "A SQL function runs in the tasks of its query, which are often too few for this model. Call "
             "repartition(%d) first, or select from a subquery with /*+ REPARTITION(%d) */",
             *(tasks, tasks),

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import materialize_shards
@@ -50,7 +51,7 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     sums, unseen_rows, info = sum_over_data_shards(scorer, data, reducer, size, workers)
     metric_set = _adapt_to_rows(metric_set, classes, info)
     for warning in metric_set.list_warnings(scorer.data.evaluation_spec.weight is not None):
-        log.warning("%s", warning)
+        question(log, "%s", warning)
     results = scorer.bound_task.drop_undefined_metrics(metric_set.results(sums))
     return results | ({"unseen_label_rows": unseen_rows} if unseen_rows else {})
 
@@ -139,7 +140,7 @@ def _report_unseen_labels(training_labels: LabelMap, example: Label, unseen_rows
     problem = f"{unseen_rows:,} of {total_rows:,} rows have a label, such as {example!r}, that is not one of {known}."
     if unseen_rows == total_rows:
         raise DataError(f"{problem} Labels must be spelled as in the training data.")
-    log.warning("%s These rows count as errors, and have no loss.", problem)
+    inform(log, "%s These rows count as errors, and have no loss.", problem)
 
 
 def _evaluate_data_shard(

@@ -12,6 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection._examples import CANDIDATES, describe_answers, describe_examples, find_shown_column
@@ -100,7 +101,7 @@ def build_report(
             table = sample_rows(scorer, data.rows, most=CANDIDATES) if isinstance(data, TrainingRows) else data
             record["examples"] = describe_examples(scorer, table, name)
         except SparkdlError as e:
-            log.warning("the report shows no inputs: %s", e)
+            inform(log, "the report shows no inputs: %s", e)
     return ModelReport((record,))
 
 

@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.limits import MAX_INTEGER
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.frequency import (
     BUSINESS_END,
@@ -183,7 +184,7 @@ class Panel:
         if not is_stray.any():
             return self
         name, time = self._describe_row(int(is_stray.argmax()))
-        log.warning("skipping %d rows far from the rest of their series, such as %s in %s", is_stray.sum(), time, name)
+        inform(log, "skipping %d rows far from the rest of their series, such as %s in %s", is_stray.sum(), time, name)
         starts = np.searchsorted(self.owner[~is_stray], np.arange(len(counts) + 1))
         return Panel(self.rows.filter(~is_stray), starts, self.spec, self.frequency, self._time_format)
 

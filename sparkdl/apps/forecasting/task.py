@@ -17,6 +17,7 @@ from typing_extensions import Self
 
 from sparkdl import nn
 from sparkdl._base.limits import measure_free_memory
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.combination import CombinationWeights, MaseSpread
 from sparkdl.apps.forecasting.frequency import Frequency
@@ -201,7 +202,8 @@ class Forecasting(HistoryTask[TimeSeries]):
     def calibrate(self, loss: nn.Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> nn.Loss:
         horizons = self.count_independent_examples(valid_rows)
         if horizons < FEW_HORIZONS:
-            log.warning(
+            inform(
+                log,
                 "the quantiles are rough, because the held-out values span only %.1f horizons. Add more or longer "
                 "series, or check their coverage with sparkdl.backtest",
                 horizons,

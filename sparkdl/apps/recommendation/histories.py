@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.catalog import Catalog, cast_ids, check_ids_exact
 from sparkdl.apps.recommendation.spec import Interactions
@@ -167,7 +168,7 @@ def read_histories(
     if spec.time is not None and len(events):
         times = read_times(rows[spec.time].take(events).combine_chunks(), spec)
         if len(undated := _find_undated(times, owners)):
-            log.warning("skipping %d events with a placeholder such as 9999-12-31 in %r", len(undated), spec.time)
+            inform(log, "skipping %d events with a placeholder such as 9999-12-31 in %r", len(undated), spec.time)
             kept = np.delete(np.arange(len(events)), undated)
             events, owners, times = events[kept], owners[kept], times.take(kept)
     is_later = np.diff(owners, prepend=-1) > 0

@@ -16,6 +16,7 @@ from typing_extensions import Self
 
 from sparkdl import nn
 from sparkdl._base.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.typing import Array
 from sparkdl._base.versions import create_dataframe
@@ -118,7 +119,7 @@ class Recommendation(HistoryTask[Interactions]):
             window = previous._effective_spec.window
         spec = replace(spec, time_format=spec.time_format or _detect_time_format(data, spec))
         if anonymous := count_rows(data) - count_rows(drop_nulls(data, spec.user)):
-            log.warning("skipping %s events without a value in column %r", f"{anonymous:,}", spec.user)
+            inform(log, "skipping %s events without a value in column %r", f"{anonymous:,}", spec.user)
         pairs = self.map_users(data, partial(_list_distinct_items, spec, kind), pa.schema([("item", kind)]))
         counted = count_values(pairs, "item")
         counted = counted.set_column(0, "value", counted["value"].cast(kind))
@@ -268,7 +269,7 @@ class Recommendation(HistoryTask[Interactions]):
             f"{self.catalog.ids[0].as_py()!r}"
         )
         if len(sample[self.source.user].unique()) <= MAX_COLD_USERS:
-            log.warning("users without a known item get the most popular items: %s", finding)
+            inform(log, "users without a known item get the most popular items: %s", finding)
         elif not self._knows_any(count_values(events, item)["value"]):
             raise DataError(
                 f"The model must know some of the items; {finding}. Convert the ids, or fine-tune the model on the new "

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
@@ -116,13 +117,13 @@ def add_later_metrics(
                 verdict = replace(model.verdict, **_run_backtest(planned, loop.freeze, rows, epochs, signals))
     except Exception as error:
         get_stop_request().abort_if_cancelled(error)
-        log.warning("the model is trained, but was not tested on later rows: %s: %s", type(error).__name__, error)
+        inform(log, "the model is trained, but was not tested on later rows: %s: %s", type(error).__name__, error)
         return model
     if signals.stop_reason is not None:
         return replace(model, stop_reason=INTERRUPTED)
     warnings = tuple(_list_warnings(verdict, first))
     for warning in warnings:
-        log.warning("%s", warning)
+        inform(log, "%s", warning)
     return replace(model, verdict=replace(verdict, warnings=(*verdict.warnings, *warnings)))
 
 

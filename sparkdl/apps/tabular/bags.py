@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.tabular.backtest import StartedBacktest, add_later_metrics, start_backtest
 from sparkdl.apps.tabular.best import FOLDS, train_best_networks
@@ -153,7 +154,7 @@ class Bagging(Finisher):
                 networks = trainer.train([self._plan_job(number, first, loop) for number in range(1, self.bags)])
         sound = [network for network in networks if not network.has_diverged]
         if not sound:
-            log.warning("No further network is left, so the model has only copies of the first network.")
+            inform(log, "No further network is left, so the model has only copies of the first network.")
         return sound
 
     def _keeps_first(self, first: TrainedModel, loop: FinishedLoop, rows: Rows) -> bool:
@@ -161,7 +162,7 @@ class Bagging(Finisher):
         if self.selects:
             return False
         if has_first_diverged(loop, first.params, rows):
-            log.warning(FIRST_DIVERGED)
+            inform(log, FIRST_DIVERGED)
             return False
         return True
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.config.settings import describe_hyperparameter_changes
 from sparkdl.storage.tensors import from_safetensors, read_metadata, to_safetensors
@@ -73,7 +74,7 @@ class NetworkFiles:
         try:
             self.checkpoints.files.write_bytes(self._locate(number), data)
         except OSError as e:
-            log.warning("%s could not be written; training continues without it: %s", self._locate(number), e)
+            inform(log, "%s could not be written; training continues without it: %s", self._locate(number), e)
 
     def _locate(self, number: int) -> str:
         return posixpath.join(self.checkpoints.folder, "networks", f"{number:02d}.safetensors")

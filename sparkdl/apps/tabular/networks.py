@@ -17,6 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl import nn
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
@@ -101,7 +102,8 @@ class NetworkTrainer:
                     self.files.write(job.number, job, network)
             log.info("trained %d of %d further networks", len(networks), len(jobs))
         if diverged := sum(network.has_diverged for network in networks.values()):
-            log.warning(
+            inform(
+                log,
                 "%d of %d further networks diverged, and are left out of the model. Lower optimizer.lr to keep them.",
                 diverged,
                 len(jobs),

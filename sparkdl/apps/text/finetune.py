@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl._base.counting import RowCounter, show_count
+from sparkdl._base.logs import inform
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.text.linear_probe import fit_linear_probe
@@ -132,10 +133,11 @@ def keep_checkpoint_pairing(
         return matched
     revisions = [feature.revision for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned]
     if dict(zip(used, revisions, strict=True)) != dict(zip(matched, revisions, strict=True)):
-        log.warning(
+        inform(
+            log,
             "the checkpoint's run gave a fine-tuned column the pretrained weights of another column, because the "
             "Graph's nodes are in another order than the features. It continues with them; train from scratch to "
-            "correct this"
+            "correct this",
         )
     return used
 
@@ -161,7 +163,7 @@ def fit_output_layer(
     if layer is not None:
         old = format_names(list(map(str, layer.labels)))
         label = fit_spec.info.spec.label_name
-        log.warning("the head of %s predicts %s, so a new head is trained for %r", encoders[0].name, old, label)
+        inform(log, "the head of %s predicts %s, so a new head is trained for %r", encoders[0].name, old, label)
     if len(model.out_shape) != 1:
         return
     from sparkdl.pretrained import heads

@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl import nn
+from sparkdl._base.logs import inform
 from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data import Chat, DataInfo
@@ -136,7 +137,8 @@ class AnswerDecoder(Decoder):
         with net.model.use_arithmetic():
             z, cut = self.answer_prompts(*find_decoder(net), x)
         if cut:
-            log.warning(
+            inform(
+                log,
                 "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, raise "
                 "model.max_new_tokens in the fit, or call model.with_generation",
                 *(cut, len(z), self.kind.max_new_tokens),

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.embeddings import get_encoder
 from sparkdl.api.inference.scoring import Scorer
@@ -63,7 +64,8 @@ def _save_language_model(
     if adapter_only:
         (prefix,) = find_encoders(model.model.net, model.data.shape)
         publish_model(path, serialize_adapters(encoder, select_and_strip_prefix(prefix, weights)), overwrite)
-        log.warning(
+        inform(
+            log,
             "PEFT takes the dtype and the generation settings from the base model. For this model's answers, load the "
             'adapter with dtype="float32", and set module.generation_config = GenerationConfig.from_pretrained(%r)',
             path,

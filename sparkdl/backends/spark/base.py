@@ -18,6 +18,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from pyspark.sql import SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.stopping import get_stop_request
@@ -138,7 +139,8 @@ class BaseSparkBackend(ABC):
                 break
             if tasks and now - changed >= timeout_s:
                 if notice_s:
-                    log.warning(
+                    inform(
+                        log,
                         "continuing with %d of %g task slots: no executor has arrived for %g s "
                         "(strategy.network.start_timeout_s)",
                         tasks,
@@ -152,9 +154,15 @@ class BaseSparkBackend(ABC):
                     break
                 raise TrainingError(f"The cluster granted no executor for {waits.NO_EXECUTORS_S} s. {EXECUTOR_ADVICE}")
             if now - start >= notice_s:
-                level = logging.INFO if tasks and wanted == math.inf else logging.WARNING
+                quiet = bool(tasks) and wanted == math.inf
                 advice = f" {EXECUTOR_ADVICE}" if notice_s else ""
-                log.log(level, "waiting for executors: the application has %d task slots so far.%s", tasks, advice)
+                inform(
+                    log,
+                    "waiting for executors: the application has %d task slots so far.%s",
+                    tasks,
+                    advice,
+                    quiet=quiet,
+                )
                 notice_s += waits.REPEAT_S
             get_stop_request().raise_if_aborted()
             time.sleep(POLL_S)
@@ -269,7 +277,7 @@ class BaseSparkBackend(ABC):
             except SPARK_ERRORS as e:
                 if watch.frozen is not None and retries < RETRIES:
                     retries += 1
-                    log.warning("%s; trying again (%d of %d)", _describe_timeout(watch), retries, RETRIES)
+                    inform(log, "%s; trying again (%d of %d)", _describe_timeout(watch), retries, RETRIES)
                 elif watch.frozen is not None:
                     raise TrainingError(
                         f"A Spark job timed out repeatedly: {_describe_timeout(watch)}. "
@@ -293,7 +301,7 @@ class BaseSparkBackend(ABC):
                         raise
                     missing = True
             if missing:
-                log.warning("a task did not find its data shard; rewriting all of them")
+                inform(log, "a task did not find its data shard; rewriting all of them")
                 self._missed_shard = True
                 shards.rebuild()
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 import numpy as np
 from pyspark.sql import SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl.backends.spark.connect.values import broadcast_via_connect
 from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
@@ -157,7 +158,8 @@ def _broadcast(spark: SparkSession, value: Any, nbytes: int) -> Broadcast[Any]:
     if nbytes > LARGE_BYTES and not context._jsc.sc().isLocal():
         heap_mb = context._jsc.sc().executorMemory()
         if nbytes > HEAP_SHARE * heap_mb * 2**20:
-            log.warning(
+            inform(
+                log,
                 "A broadcast of %d MiB may not fit into the executors' heap of %d MiB. If executors fail, restart "
                 "Spark with spark.executor.memory=%s",
                 *(nbytes >> 20, heap_mb, needed),

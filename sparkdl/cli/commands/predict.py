@@ -24,6 +24,7 @@ from urllib.parse import unquote
 
 import sparkdl
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl.api.inference.embeddings import create_extractor
 from sparkdl.api.inference.named_outputs import name_label_columns
 from sparkdl.api.inference.scoring import Scorer
@@ -195,7 +196,8 @@ def _score_rows(
         unseen = _score_on_spark(args, model, spark or start_session("sparkdl predict", args.master))
     for column, fraction in unseen.items():
         if fraction:
-            log.warning(
+            inform(
+                log,
                 "column %r: %.3g%% of rows have a category that was not seen in training, or too rarely",
                 column,
                 100 * fraction,
@@ -224,7 +226,7 @@ def _keeps_format(output: PredictionOutputOptions, spark: SparkSession | None) -
     if (spark is None and is_url) or not is_parquet_folder(output.path):
         return False
     if spark is None or is_url:  # else the call without Spark has warned
-        log.warning("%s stays a Parquet folder. Delete it to get the format that its suffix names", redact(output.path))
+        inform(log, "%s stays a Parquet folder. Delete it to get the format that its suffix names", redact(output.path))
     return True
 
 

@@ -24,6 +24,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import sparkdl
+from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.cli._models import add_model_arguments, open_model
 from sparkdl.cli.command import (
@@ -250,7 +251,8 @@ def _open_request_log(args: argparse.Namespace, settings: Mapping[str, Any], boa
     except OSError as e:
         raise ConfigError(f"--log must be a writable folder: {e}. Choose another path.") from e
     # The server cannot see the job's configuration, which may have changed since the version was trained.
-    log.warning(
+    inform(
+        log,
         "besides the inputs, the request log stores %s. If monitor.key has another column, for example one that "
         "was configured after the last training, add it with --log-columns",
         ", ".join(dict.fromkeys(columns)) or "no key",

@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
+from sparkdl._base.logs import question
 from sparkdl._base.text import match_name
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
@@ -196,7 +197,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
         check_output_paths(draft.output)
     if implied := apply_layout(args, spark):
         if not keys.keys().isdisjoint(SPLIT_KEYS) and implied.pop("valid", None):
-            log.warning("the folder's validation split is not used, because --set names other validation rows")
+            question(log, "the folder's validation split is not used, because --set names other validation rows")
         chosen = {f"data.{key}": value for key, value in implied.items() if key == "train" or key not in keys}
         args.set = [*args.set, *_format_overrides(chosen)]
         draft = _load_draft(args)

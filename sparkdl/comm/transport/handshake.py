@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from sparkdl._base.logs import inform
 from sparkdl._base.resources import is_out_of_descriptors
 from sparkdl.comm.transport.auth import AUTHENTICATED, ConnectionId, Frames, HandshakeRejected
 from sparkdl.comm.transport.stream import Stream, Tls, wrap_socket
@@ -164,7 +165,7 @@ class HandshakeEventLoop(Generic[T]):
         self._open.clear()
         self._selector.close()
         if self._refused > MAX_REFUSALS:
-            log.warning("%s refused %d connections in all", self._name, self._refused)
+            inform(log, "%s refused %d connections in all", self._name, self._refused)
         self._refused = 0
 
     def _accept_connections(self, finished_handshakes: list[Handshake[T]]) -> None:
@@ -230,4 +231,4 @@ class HandshakeEventLoop(Generic[T]):
     def _log_rejection(self, remote_address: str, error: Exception) -> None:
         self._refused += 1
         if self._refused <= MAX_REFUSALS:
-            log.warning("%s refused a connection from %s: %s", self._name, remote_address, error)
+            inform(log, "%s refused a connection from %s: %s", self._name, remote_address, error)

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
+from sparkdl._base.logs import inform
 from sparkdl.comm.transport.errors import CommError, PeerAborted, PeerLost
 from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, ControlFrameParser, FrameError
 from sparkdl.comm.transport.stream import Stream
@@ -157,7 +158,7 @@ class HeartbeatMonitor:
 
     def _extend_deadlines_after_pause(self, pause_s: float) -> None:
         if pause_s > 0:
-            log.warning("rank %d was suspended for %.1f s", self._rank, pause_s)
+            inform(log, "rank %d was suspended for %.1f s", self._rank, pause_s)
             for peer in self._peers.values():
                 peer.seen += pause_s
 

@@ -15,6 +15,7 @@ from xml.etree.ElementTree import ParseError
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl.data.io._workbook_xml import CellRange, find_opendocument_merges, find_uncalculated_formulas
 from sparkdl.data.io.csv import HEAD_ROWS
 from sparkdl.data.io.options import OPTION_HELP
@@ -67,7 +68,7 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
             if len(filled) > 1:
                 heads = {title: workbook.get_sheet_by_name(title).to_python(nrows=HEAD_ROWS) for title in filled}
                 _require_distinct_sheets(heads, name)
-                log.warning("%s has other tables or notes in %s. Only the sheet %r is read", name, filled[1:], sheet)
+                inform(log, "%s has other tables or notes in %s. Only the sheet %r is read", name, filled[1:], sheet)
         elif sheet not in workbook.sheet_names:
             raise ConfigError(f"The option sheet must be one of {workbook.sheet_names} for {name}; got {sheet!r}.")
         cells = workbook.get_sheet_by_name(sheet)
@@ -105,7 +106,8 @@ def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str)
     if not references:
         return frozenset()
     counts = Counter[int]()
-    log.warning(
+    inform(
+        log,
         "%s has %d formula(s) that were never calculated, the first in %s. They are read as missing values. "
         "Recalculate and save the workbook in a spreadsheet program",
         name,

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.errors import ConfigError
 
@@ -131,7 +132,8 @@ class CopyTarget:
             return False
         if name.lower() not in self.typed_columns or spellings & {"identifier", "long"}:
             return True
-        log.warning(
+        inform(
+            log,
             "The existing output does not store column %r as text, so spellings such as trailing zeros are not kept. "
             "Write to a new output to keep them.",
             name,

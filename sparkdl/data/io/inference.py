@@ -16,6 +16,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import values as formats
 from sparkdl.data.io.arrow import find_common_type
@@ -234,8 +235,13 @@ class TypeInference:
                         path, name, profiles[name].ambiguous[choice, rival], choice, rival
                     )
             if {choice, known_formats.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
-                log.warning(
-                    "%s: column %r has %s dates, but the training data was %s", path, name, choice, known_formats[name]
+                inform(
+                    log,
+                    "%s: column %r has %s dates, but the training data was %s",
+                    path,
+                    name,
+                    choice,
+                    known_formats[name],
                 )
             arrow_type = candidates[choice]
             if self.roles.get(name) == "clock" and getattr(arrow_type, "tz", None):

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl.data.io.values import date_pattern_to_regex
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.errors import ConfigError, DataError
@@ -234,8 +235,11 @@ def report_skipped_backups(path: str, backups: Collection[str], total_files: int
         raise DataError(
             f"{path} has only backup or temporary files, such as {min(backups)}. Rename them if they are data."
         )
-    log.warning(
-        "skipping %d backup or temporary file(s), such as %s. Rename them if they are data", len(backups), min(backups)
+    inform(
+        log,
+        "skipping %d backup or temporary file(s), such as %s. Rename them if they are data",
+        len(backups),
+        min(backups),
     )
 
 

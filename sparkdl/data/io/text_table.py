@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform, question
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io._excel import CellTypes
@@ -215,7 +216,7 @@ class CsvJsonReader:
         for name, column in types.items():
             arrow_type = map_leaf_types(column.arrow_type, self._normalize_scalar_type)
             if name in self._timestamps and pa.types.is_date(arrow_type):  # pandas omits times that are all midnight
-                log.warning("%s: column %r has no time of day, unlike the training data; assuming midnight", path, name)
+                inform(log, "%s: column %r has no time of day, unlike the training data; assuming midnight", path, name)
                 arrow_type = pa.timestamp("us")
             types[name] = column._replace(arrow_type=arrow_type)
         formats = {
@@ -433,10 +434,10 @@ class CsvJsonReader:
             for warning in (*result.state.warnings, *lacks):
                 paths.setdefault(warning, set()).add(result.state.path)
         for warning, files in sorted(paths.items()):
-            log.warning("%s%s %s", min(files), f" (and {len(files) - 1} more)" if len(files) > 1 else "", warning)
+            inform(log, "%s%s %s", min(files), f" (and {len(files) - 1} more)" if len(files) > 1 else "", warning)
         if damaged := [result.state for result in results if result.state.dropped]:
             dropped = sum(s.dropped for s in damaged)
-            log.warning("skipped %d malformed row(s), the first in %s", dropped, damaged[0].path)
+            question(log, "skipped %d malformed row(s), the first in %s", dropped, damaged[0].path)
 
 
 def _unify_column_names(results: Sequence[SchemaScanResult]) -> None:

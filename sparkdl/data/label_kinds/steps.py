@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data.conventions.tag_names import read_tag_names
 from sparkdl.data.conventions.tagged_words import are_entity_tags, read_tagged_words, read_tags
@@ -100,7 +101,7 @@ class Steps(Positions):
         """Build the label map of the tags. A new map follows the order of `spec.tag_names` if they cover all tags."""
         classes = super().fit_classes(spec, counts, known)
         if known is None and classes.type is int and _reads_texts(spec):
-            log.warning('the tags are numbers. To find entities, list their names in data.tag_names, as "O", "B-PER"')
+            inform(log, 'the tags are numbers. To find entities, list their names in data.tag_names, as "O", "B-PER"')
         if known is not None or not counts.keys() <= set(spec.tag_names):
             return classes
         return LabelMap(tuple(name for name in spec.tag_names if name in counts))

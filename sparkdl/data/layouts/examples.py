@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+from sparkdl._base.logs import inform
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.image_files import list_file_columns, list_image_columns
 from sparkdl.data.io.warnings import get_reader_logger
@@ -84,7 +85,7 @@ def list_examples(
         paths = [path for path in paths if path in found or not names_masks(path[start:])]
     elif masks:
         advice = 'To predict them, pass label="mask". To classify them, pass a table of paths and labels'
-        log.warning("skipping %d segmentation mask(s) in %s, such as %s. %s", len(masks), listing, min(masks), advice)
+        inform(log, "skipping %d segmentation mask(s) in %s, such as %s. %s", len(masks), listing, min(masks), advice)
     rows = {path: found.get(path) for path in paths}
     report_skipped(listing, match if labels else None, set(listing.paths) - rows.keys() - masks)
     feature, label = _name_columns(listing.contents, has_masks, spec, info)
@@ -178,7 +179,7 @@ def report_skipped(listing: Listing, match: Match | None, paths: Iterable[str]) 
         if match is not None:
             kind += {LABEL: " in a class folder", MASK: " with a mask", None: " with labels"}[match.label]
         summary = matching.summarize_files(skipped)
-        log.warning("skipping %d file(s) in %s that are not %s: %s", len(skipped), listing, kind, summary)
+        inform(log, "skipping %d file(s) in %s that are not %s: %s", len(skipped), listing, kind, summary)
 
 
 def _refuse_splits(listing: Listing, match: Match) -> None:

@@ -6,6 +6,7 @@ import posixpath
 import re
 from typing import Any, NamedTuple
 
+from sparkdl._base.logs import inform, question
 from sparkdl.data.io.files import list_local_folder
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts.contents import IMAGES, is_table_folder
@@ -92,7 +93,7 @@ def describe_folder(path: str, spark: Any = None, *, label: object = None) -> Fo
             raise DataError(
                 f'{listing} needs a label, because it has {doubt}. For its first subfolders, set label="label".'
             )
-        log.warning("the first subfolders of %s are read as classes, although it has %s", listing, doubt)
+        question(log, "the first subfolders of %s are read as classes, although it has %s", listing, doubt)
     features = (FEATURES[listing.contents],) if match.label else ()
     splits = (paths["train"], paths.get("valid"), paths.get("test"))
     return FolderContents(description, *splits, match.label, TASKS[match.label], features, listing.contents == IMAGES)
@@ -128,8 +129,11 @@ def _report_unused(listing: Listing, match: Match) -> None:
     """Warn about tables and files outside the matched splits, and about classes that a split lacks."""
     if match.label is None:
         for table in sorted(set(filter(TABLE_NAME.fullmatch, listing.paths)) - set(match.splits.values())):
-            log.warning(
-                "%s/%s is not used, because it lacks the names of images, the labels or a split's name", listing, table
+            inform(
+                log,
+                "%s/%s is not used, because it lacks the names of images, the labels or a split's name",
+                listing,
+                table,
             )
         return
     prefixes = tuple(f"{name}/" for name in match.splits.values())
@@ -139,4 +143,4 @@ def _report_unused(listing: Listing, match: Match) -> None:
         present = {label for path, label in match.labels.items() if path.startswith(prefix)}
         if lacking := sorted(set(match.labels.values()) - present):
             split = f"{listing}/{prefix[:-1]}"
-            log.warning("%s lacks %d class(es) of the other splits: %s", split, len(lacking), ", ".join(lacking[:5]))
+            inform(log, "%s lacks %d class(es) of the other splits: %s", split, len(lacking), ", ".join(lacking[:5]))

@@ -26,6 +26,7 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import question
 from sparkdl._base.versions import from_arrow_schema, to_arrow_schema
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, build_loss_error
@@ -202,7 +203,9 @@ def read_files(
             if replaces_input:
                 raise build_loss_error(f"whatever Spark's own parser skips or converts with the option {unsupported}")
             _reject_backup_files(backups, f"own parser (needed for {unsupported})")
-            log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
+            question(
+                log, "%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported
+            )
             rows = read_with_spark_parser(spark, paths, reader, listing)
             choices = SavedReaderSettings(select_options_saved_with_model(reader.all_options), {"format": file_format})
         else:

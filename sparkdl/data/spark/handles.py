@@ -28,6 +28,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import LongType, StringType, StructType
 
+from sparkdl._base.logs import inform
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
 from sparkdl.data.spark.shuffle import pair_up, read_values
 from sparkdl.data.spark.snapshots import checkpoint_locally
@@ -252,9 +253,10 @@ class ShardLocationDataFrame:
         """Run a query that writes the shards, and return a DataFrame that lists them without writing them again."""
         if (checkpoint := retry_failed_rollbacks(partial(checkpoint_locally, query))) is not None:
             return checkpoint
-        log.warning(
+        inform(
+            log,
             "The Spark Connect server refuses localCheckpoint, so tasks may not run next to their data. "
-            "Training works only if all executors share one machine."
+            "Training works only if all executors share one machine.",
         )
         self._on_client = tuple(sorted(shard_handles_from_arrow(query.toArrow().to_batches())))
         locations = F.array(*(F.lit(json.dumps(handle[:3])) for handle in self._on_client))
@@ -291,7 +293,7 @@ class ShardLocationDataFrame:
             frame.mapInArrow(partial(_call_for_each_shard, fn, is_located), HANDLES).toArrow()
 
     def evict(self, parts: Sequence[int]) -> None:
-        log.warning("a task did not find its data shard; rewriting all of them")
+        inform(log, "a task did not find its data shard; rewriting all of them")
         self.invalidate_cache()
 
     def invalidate_cache(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl._base.logs import inform
 from sparkdl.data.spark.columns import quote_column
 
 log = logging.getLogger(__name__)
@@ -28,7 +29,8 @@ def build_resized_columns(df: DataFrame, sizes: Mapping[str, int]) -> dict[str, 
     for name, own in get_libsvm_sizes(df).items():
         size = sizes.get(name, own)
         if own > size:
-            log.warning(
+            inform(
+                log,
                 "column %r has LIBSVM indices up to %d. Those above %d were not in the training data, and are ignored",
                 name,
                 own,

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
+from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl._base.stopping import shield_from_stop
 from sparkdl.data._corrections import Corrections
@@ -221,7 +222,7 @@ def _write_with_retries(
             if not isinstance(e, MixedAttemptsError) or attempts == WRITE_ATTEMPTS:
                 raise
             attempts += 1
-            log.warning("Spark has read lost rows again, with another result; writing all shards again")
+            inform(log, "Spark has read lost rows again, with another result; writing all shards again")
 
 
 def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
@@ -277,7 +278,7 @@ def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles
             persisted_handles.unpersist()
     except Exception as e:
         reason = summarize_error(e)
-        log.warning("could not delete the shard folders %s; they remain until their executors end: %s", folder, reason)
+        inform(log, "could not delete the shard folders %s; they remain until their executors end: %s", folder, reason)
 
 
 def _remove_local_shards(folder: str, handle: ShardHandle) -> None:

@@ -23,6 +23,7 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.versions import from_arrow_type
 from sparkdl.data.io.arrow import get_logical_type, is_list, to_spark_compatible_type
@@ -185,7 +186,7 @@ def skip_unreadable_columns(schemas: Sequence[T.StructType], required: Collectio
                 f"column {name!r} is needed, but {problem}. Write it as float32, a timestamp or text. "
                 + OMIT_HELP.format(name)
             )
-        log.warning("Skipping the unused column %r, because %s", name, problem)
+        inform(log, "Skipping the unused column %r, because %s", name, problem)
     return [T.StructType([field for field in schema if field.name not in found]) for schema in schemas]
 
 

@@ -11,6 +11,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, DataFrameReader, SparkSession
 from pyspark.sql.types import DataType, DoubleType, IntegerType, StructField, StructType
 
+from sparkdl._base.logs import inform
 from sparkdl._base.versions import from_arrow_type, to_arrow_schema
 from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.names import select_sources, unify_spellings
@@ -156,7 +157,7 @@ def union_by_name(
     for name in [name for name, data_type in types.items() if data_type is None]:
         if required_columns is None or name in required_columns:
             raise DataError(f"{_describe_type_conflict(name, groups)} {OMIT_HELP.format(name)}")
-        log.warning("Skipping the unused column %r: %s", name, _describe_type_conflict(name, groups))
+        inform(log, "Skipping the unused column %r: %s", name, _describe_type_conflict(name, groups))
         del types[name]
     frames = [_cast_to_common_schema(load(group), group.schema, types) for group in groups]
     union = reduce(lambda one, other: one.unionByName(other, allowMissingColumns=True), frames)

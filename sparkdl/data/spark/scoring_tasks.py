@@ -20,6 +20,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
 from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, InputPlan
@@ -60,7 +61,7 @@ def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shap
     plan = InputPlan(df, columns, shape, pruned=False)
     if df.isStreaming:
         if cost.is_expensive and "Repartition" not in plan.text:
-            log.warning("A stream is scored in one task per partition. To use more slots, call repartition on it first")
+            inform(log, "A stream is scored in one task per partition. To use more slots, call repartition on it first")
         return df
     slots = count_slots(df.sparkSession)
     return _split_expensive_rows(plan, cost, slots) if cost.is_expensive else _split_cheap_rows(plan, cost, slots)
@@ -119,7 +120,8 @@ def _warn_of_unsplit_rows(plan: InputPlan, seconds: float, slots: int, tasks: in
     count = CHOSEN_COUNT.match(last)
     partitions = plan.partitions or (int(count[1] or count[2]) if count else 0)
     if partitions >= slots and seconds / partitions > LONG_TASK_S:
-        log.warning(
+        inform(
+            log,
             "Each of the model's %d tasks may take %.0f minutes. Filter the rows before scoring them, or call "
             "repartition(%d) for shorter tasks",
             *(partitions, seconds / partitions / 60, tasks),
@@ -133,7 +135,7 @@ def _warn_of_unsplit_rows(plan: InputPlan, seconds: float, slots: int, tasks: in
     else:
         # A checkpoint fixes the rows of a nondeterministic query, so that a repeated task cannot lose any.
         advice = f"If the order of the rows does not matter, score df.localCheckpoint().repartition({tasks})"
-    log.warning("The model keeps the partitions of this query, and may use few of the %d task slots. %s", slots, advice)
+    inform(log, "The model keeps the partitions of this query, and may use few of the %d task slots. %s", slots, advice)
 
 
 def _estimate_scoring_s(plan: InputPlan, cost: RowCost) -> float | None:

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from sparkdl._base.logs import inform, question
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.label_stats import ClassExtent
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -61,7 +62,8 @@ def _move_groups_to_validation(
 def check_validation_classes(spec: DataSpec, extents: Mapping[Any, ClassExtent], train_rows: Mapping[Any, int]) -> bool:
     """Warn of classes that are on one side only. Return whether validation has more than half of the classes."""
     if untrained := [label for label in extents if not train_rows[label]]:
-        log.warning(
+        question(
+            log,
             "column %r: no training row has %s, so %s. Check the validation split.",
             spec.label,
             _name_classes(untrained),
@@ -70,7 +72,8 @@ def check_validation_classes(spec: DataSpec, extents: Mapping[Any, ClassExtent],
     absent = [label for label, extent in extents.items() if train_rows[label] == extent.rows]
     is_representative = 2 * len(absent) < len(extents)
     if absent and (spec.random_valid_fraction or not is_representative):
-        log.warning(
+        inform(
+            log,
             "column %r: no validation row has %s, so validation metrics ignore it%s. %s",
             spec.label,
             _name_classes(absent),

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text_labels import MAX_NAMED, Evidence, look_like_tag_lists, split_numbers_and_words, weigh_spaces
 from sparkdl.errors import DataError
@@ -39,7 +40,7 @@ def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> Non
         )
         if 2 * len(single) > sum(rows_per_label.values()) and spec.reading.checks_labels:
             raise DataError(message)
-        log.warning("%s", message)
+        inform(log, "%s", message)
 
 
 def are_class_numbers(labels: Collection[float]) -> bool:

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.limits import MAX_CLASSES
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.io.warnings import get_reader_logger
@@ -115,11 +116,11 @@ class DatasetStats:
         """Warn about values that were truncated or changed in valid rows, and remove those entries from `found`."""
         spec = packing.spec
         for message, rows in self.truncated.items():
-            log.warning("In %s of %s rows, %s", f"{rows:,}", f"{self.rows:,}", message)
+            inform(log, "In %s of %s rows, %s", f"{rows:,}", f"{self.rows:,}", message)
         for column, notice in sorted(key for key in self.found if key[1] in NOTICES):
             found = self.found.pop((column, notice))
             if notice != UNSCALED or spec.reading.preserves_images:
-                log.warning("column %r: %d row(s) %s. First example: %s", column, found.rows, notice, found.text)
+                inform(log, "column %r: %d row(s) %s. First example: %s", column, found.rows, notice, found.text)
 
     def _check_palettes(self, spec: DataSpec) -> None:
         """Raise DataError if the palettes of the masks differ, and the spec does not say what a class is."""

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
@@ -162,7 +163,7 @@ def _check_split_sizes(train_rows: int, valid_rows: int, stats: DatasetStats, sp
             "data.weight."
         )
     if not valid_rows and (spec.valid_fraction or spec.valid_column):
-        log.warning("none of the %s rows is a validation row", f"{train_rows:,}")
+        inform(log, "none of the %s rows is a validation row", f"{train_rows:,}")
 
 
 def _compute_target_mean_and_std(spec: DataSpec, stats: DatasetStats) -> TargetScale | None:
@@ -197,7 +198,7 @@ def _fit_tabular_encoder(
     for line in encoder.describe():
         log.info("%s", line)
     for message in find_suspicious_columns(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
-        log.warning("%s", message)
+        inform(log, "%s", message)
     return encoder
 
 
@@ -233,7 +234,7 @@ def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str
         raise DataError(NO_ROWS)
     summary = describe_invalid_rows(stats.found, stats) if stats.found else ""
     if summary:
-        log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
+        question(log, 'data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
     if stats.dropped == stats.rows:
         raise DataError(f"After skipping invalid rows, no usable row is left: {summary} Fix these values in the data.")
     return summary.partition(" (")[0]  # the model stores it, and the reasons may quote values
@@ -263,7 +264,7 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
         rows = stats.labels | {label: extent.rows for label, extent in stats._label_stats.extents.items()}
         check_class_labels(spec, rows)
         for typo in find_label_typos(rows if spec.label in spec.text else merge_spellings(rows)):
-            log.warning("column %r: %s", spec.label, typo)
+            inform(log, "column %r: %s", spec.label, typo)
     return kind.fit_classes(spec, stats.labels, labels)
 
 
@@ -353,7 +354,8 @@ def _warn_of_uneven_shard_sizes(handles: Sequence[ShardHandle], spec: DataSpec, 
     share = sum(rows_per_shard) * placement.largest_partition_fraction
     part, largest = max(enumerate(rows_per_shard), key=lambda item: item[1])
     if largest > SKEW_FACTOR * share and largest > share + SKEW_SIGMAS * math.sqrt(share):
-        log.warning(
+        inform(
+            log,
             "shard %d holds %s of %s rows instead of about %s, because many rows %s and go to the same shard. %s",
             part,
             f"{largest:,}",

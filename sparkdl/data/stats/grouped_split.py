@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
+from sparkdl._base.logs import inform
 from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
@@ -55,6 +56,6 @@ def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec, *, _labe
         except RereadError as e:
             corrections = e.corrections
         except OneSidedSplitError as e:
-            log.warning("%s Reading the data again to move one there; data.valid_column lets you choose which.", e)
+            inform(log, "%s Reading the data again to move one there; data.valid_column lets you choose which.", e)
             spec = replace(spec, valid_fraction=e.fraction)
     return write(spec, _corrections=corrections)

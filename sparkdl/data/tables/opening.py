@@ -9,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.logs import question
 from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS, detect_format
 from sparkdl.data.tables.delta import DeltaReader
 from sparkdl.data.tables.iceberg import IcebergReader
@@ -102,7 +103,7 @@ def reject_table_files(path: str, table: TableRoot, file_format: str | None) -> 
     problem = f"{path} has files of {table}, which may hold deleted and uncommitted rows"
     if file_format not in COLUMNAR_FORMATS:
         raise DataError(f"{problem}. Pass the table's root folder instead.")
-    log.warning("%s. They are all read, because the format is set to %s. Remove that setting", problem, file_format)
+    question(log, "%s. They are all read, because the format is set to %s. Remove that setting", problem, file_format)
 
 
 def open_table(source: TableSource) -> DeltaReader | IcebergReader:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import question
 from sparkdl._base.text import find_closest_choice
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.errors import ConfigError
@@ -140,7 +141,7 @@ def check_unknown_options(
             reject_options([name], subject, f"Did you mean {intended!r}?")
     reject_options([name for name in options if not HARMLESS.fullmatch(f"{name}={options[name]}")], subject, advice)
     for name in options:
-        log.warning("%s does not need the option %r", subject, name)
+        question(log, "%s does not need the option %r", subject, name)
 
 
 def drop_unknown_table_options(

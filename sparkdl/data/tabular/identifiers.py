@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pyarrow as pa
 
+from sparkdl._base.logs import question
 from sparkdl.data.io.arrow import get_logical_type, is_integral_type
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.categories import Category
@@ -31,7 +32,8 @@ def _warn_of_identifiers_in_array(names: Sequence[str], dtypes: Sequence[str]) -
     """Warn about the integer identifiers among columns that form one numeric array."""
     for name, dtype in zip(names, dtypes, strict=True):
         if dtype.startswith("int") and IDENTIFIER_NAME.search(name):
-            log.warning(
+            question(
+                log,
                 'column %r is named like an identifier, but is treated as a number. Set its kind to "category" in '
                 "data.columns, or remove it from data.features.",
                 name,

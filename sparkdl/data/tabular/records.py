@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, record_unparsable_rows
@@ -78,7 +79,7 @@ def _read_leniently(
     if problems.bad.any():
         example = str(values[int(problems.bad.argmax())])[:40]
         _, reason = next(iter(problems.found))
-        log.warning("column %r: unreadable values, such as %r, are read as missing (%s)", column.name, example, reason)
+        inform(log, "column %r: unreadable values, such as %r, are read as missing (%s)", column.name, example, reason)
         return column.kind.read(column, pc.if_else(problems.bad, None, values), missing, problems)
     return stored
 

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.kinds.base import TableColumn
@@ -66,7 +67,8 @@ def warn_of_empty_features(columns: Sequence[TableColumn], missing: Mapping[str,
     """Warn of the columns that have no value in any scored row, given the number of missing values in each."""
     empty = [column.name for column in columns if not column.origin and missing.get(column.name) == rows]
     if empty and rows >= MIN_EMPTY_ROWS:
-        log.warning(
+        inform(
+            log,
             "The feature(s) %s have no value in any of %s scored rows. Check the source of these columns.",
             ", ".join(map(repr, empty)),
             f"{rows:,}",

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl.backends.base import (
     DecommissionMonitor,
     LaunchHandle,
@@ -139,7 +140,7 @@ class LaunchMonitor:
         self._next_decommission_poll_s = self._seconds + DECOMMISSION_POLL_S
         if isinstance(self._peers, DecommissionMonitor) and (worker := self._peers.find_decommissioned_worker()):
             self._pause_reason = f"{worker} is being decommissioned"
-            log.warning("%s; the workers hand over their state and start again", self._pause_reason)
+            inform(log, "%s; the workers hand over their state and start again", self._pause_reason)
 
     def _poll_startup_or_repeat_cancel(self) -> None:
         """Ask the backend how many workers have started, and inform the supervisor."""
@@ -163,7 +164,8 @@ class LaunchMonitor:
         if self._seconds < self._next_notice_s or progress.queued or progress.started >= self._coordinator.size:
             return
         self._next_notice_s = self._seconds + REPEAT_S
-        log.warning(
+        inform(
+            log,
             "waiting for task slots: there are slots for only %d of %d workers, because executors are busy, lost, "
             "excluded or not yet granted. The wait ends after %g s without another slot "
             "(strategy.network.start_timeout_s). Add executors or lower training.workers.",
@@ -218,7 +220,7 @@ class LaunchMonitor:
         elif isinstance(action, supervisor.AbortRanks):
             self._coordinator.abort(action.rank, action.reason)
         elif isinstance(action, supervisor.CancelJob):
-            log.warning("%s; cancelling their tasks", action.why)
+            inform(log, "%s; cancelling their tasks", action.why)
             self._cancelled = True
             self._peers.cancel()
 

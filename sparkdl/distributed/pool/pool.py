@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, Shards, WorkerStart, get_job_error
@@ -243,7 +244,8 @@ class WorkerPool:
             self._progress_at = now
         if now - max(self._progress_at, self._warned_at) > NOTICE_S:
             self._warned_at = now
-            log.warning(
+            inform(
+                log,
                 "waiting for task slots for the workers of %d shards. The wait ends after %g s without another slot "
                 "(strategy.network.start_timeout_s).",
                 len(orphans),
@@ -267,7 +269,7 @@ class WorkerPool:
         if self._has_started:
             self._restarts.record_progress(self._loop.run.step)
             self._restarts.spend(error)
-        log.warning("%s; restarting with %d workers at step %d", reason, count, self._loop.run.step)
+        inform(log, "%s; restarting with %d workers at step %d", reason, count, self._loop.run.step)
         for member in self._members:
             self._queue.remove(member)
         self._copies.clear()
@@ -321,7 +323,7 @@ class WorkerPool:
         self._last_error = error
         is_final = self._jobs.failures[rank] >= MAX_FAILURES
         outcome = f"giving up rank {rank} after {MAX_FAILURES} failures" if is_final else "starting another worker"
-        log.log(logging.WARNING if job.member or is_final else logging.INFO, "%s; %s", error, outcome)
+        inform(log, "%s; %s", error, outcome, quiet=not (job.member or is_final))
         self._next_poll = 0.0
 
     def _dismiss(self, job: WorkerJob, is_collected: bool = False) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.security import Security, get_security, inherit_security
 from sparkdl._base.typing import Array, Shape
 from sparkdl.backends.base import BroadcastRef, GroupMembership, LaunchedRank, ProcessGroupCredentials
@@ -306,4 +307,4 @@ def _report_failure(driver: DriverConnection, world_size: int, error: BaseExcept
     try:
         driver.send(MessageKind.FAILED, RankFailure.from_exception(error, world_size).to_dict())
     except Exception as e:
-        log.warning("a failure could not be reported to the driver: %s", e)
+        inform(log, "a failure could not be reported to the driver: %s", e)

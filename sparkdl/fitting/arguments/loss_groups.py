@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
+from sparkdl._base.logs import question
 from sparkdl._base.omissions import apply_default
 from sparkdl._base.sources import SettingSource
 from sparkdl.errors import ConfigError
@@ -82,7 +83,8 @@ def warn_of_few_negatives(fit_spec: FitSpec, strategy: Strategy, workers: int) -
     size = fit_spec.model.loss.compared_rows
     is_local = not fit_spec.training.virtual_workers and not get_traits(strategy).balances_tokens
     if size and is_local and workers > 1 and fit_spec.training.batch_size < workers * size / 2:
-        log.warning(
+        question(
+            log,
             "each of the %d workers compares only %.3g rows, which leaves each query few negatives. Set "
             'training.batch_size = %d, or use the "allreduce" strategy',
             workers,

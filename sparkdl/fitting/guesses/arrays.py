@@ -9,6 +9,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 from sparkdl._base.limits import MAX_LIST_LENGTH
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
 from sparkdl.data import Categories, DataInfo, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
@@ -102,5 +103,5 @@ def _measure_lengths(measure: Measure, column: ColumnProfile) -> tuple[int, int]
         remedy = "Remove or split such rows, or set a length in data.shape and data.pad = true to keep their last steps"
         if longest > MAX_LIST_LENGTH:
             raise DataError(f"Lists are padded to at most {MAX_LIST_LENGTH:,} steps, but {finding}. {remedy}.")
-        log.warning("%s. Every row takes the disk space and the memory of the longest. %s", finding, remedy)
+        inform(log, "%s. Every row takes the disk space and the memory of the longest. %s", finding, remedy)
     return shortest, longest

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import Category, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
@@ -163,7 +164,7 @@ def _guess_string_kinds(
             if isinstance(kind, Number):
                 check_clocks(name, findings)
                 for warning in list_number_warnings(name, findings, numbers, marks_ambiguous):
-                    log.warning("%s", warning)
+                    inform(log, "%s", warning)
         elif reads_units and (mixed := _guess_amounts(spec, name, values, findings, numbers, marks_ambiguous)):
             yield name, mixed
         elif are_codes:
@@ -218,7 +219,8 @@ def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample) -> DataSpec:
     """Return `spec` with the kinds of free text and wide sparse vectors. Warn of vectors that need a setting."""
     for name, declared in list_word_counts(spec).items():
         if name in sample.values and (numbers := _find_vector_numbers(sample, name, declared.size)):
-            log.warning(
+            question(
+                log,
                 "sparse vector %r seems to hold numbers, which are read like counts of words. Add numbers=%s to its "
                 "kind in data.columns",
                 name,
@@ -234,7 +236,8 @@ def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample) -> DataSpec:
             kinds[name] = kind
         elif name in sample.attributes and (size := measure_word_vectors(values[:DENSITY_ROWS])):
             # A dense reading keeps the model exportable to ONNX.
-            log.warning(
+            inform(
+                log,
                 "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
                 "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
                 name,

@@ -11,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.logs import inform
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_spark_image_type, is_text
@@ -102,7 +103,7 @@ def _review_lists(
 
 def _report(config: InferredConfig) -> InferredConfig:
     for warning in config.warnings:
-        log.warning("%s", warning)
+        inform(log, "%s", warning)
     return config
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import question
 from sparkdl._base.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl._base.text import format_names, match_name
 from sparkdl.api.model import TrainedModel
@@ -127,7 +128,7 @@ def complete_call(data: Source, valid: Any, passed: GivenArguments) -> Call:
     if valid is None and named.keys().isdisjoint(SPLIT_KEYS):
         valid = select_split(data.data, folder.valid)
     elif folder.valid:
-        log.warning("%s is not used, because the call names other validation rows", redact(folder.valid))
+        question(log, "%s is not used, because the call names other validation rows", redact(folder.valid))
     implied = {"label": folder.label, "task": folder.task, "features": folder.features} if folder.label else {}
     call = _complete_arguments(open_source(select_split(data.data, folder.train)), passed, valid is not None, implied)
     choices = [f"data: {folder.description}", *call.choices]

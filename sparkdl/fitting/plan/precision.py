@@ -13,6 +13,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import Decision, SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
@@ -65,7 +66,8 @@ def advise_on_precision(fit_spec: FitSpec, params: Array, shards: Shards, backen
         log.debug("bfloat16 could not be timed: %s", error)
         return
     if speedup >= ADVISED_SPEEDUP:
-        log.warning(
+        inform(
+            log,
             'With training.precision = "auto", the workers would compute gradients %.1f times as fast, in bfloat16',
             speedup,
         )

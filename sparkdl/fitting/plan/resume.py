@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.inputs import Inputs
+from sparkdl._base.logs import inform, question
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.typing import Array
 from sparkdl.api.filesystem import resolve_read_path
@@ -398,7 +399,7 @@ class StartingPoint:
         if not changes or self.checkpoint is None or self.plan is None:
             return
         if not self.same:
-            log.warning("resuming from %s, although %s", self.checkpoint.path, "; ".join(changes))
+            question(log, "resuming from %s, although %s", self.checkpoint.path, "; ".join(changes))
             return
         raise ConfigError(
             f"{self.checkpoint.path} belongs to another run: {'; '.join(changes)}. Choose another checkpoint folder, "
@@ -488,7 +489,8 @@ def find_starting_point(
         start.check_checkpoint_compatibility([*changes, *_describe_epoch_count_conflict(checkpoint, epochs)])
         if checkpoint.is_undescribed:
             start = replace(start, reading=ReadingOptions(**checkpoint.get_run_metadata("reading")))
-            log.warning(
+            inform(
+                log,
                 "%s was written by an early release that recorded neither data nor hyperparameters; assuming that "
                 "both are unchanged, and resuming without target standardization",
                 checkpoint.path,
@@ -543,7 +545,8 @@ def _warn_of_ignored_constants(net: Layer, weights: SavedWeights) -> None:
     variables = net.variables if isinstance(net, OperatorGraph) else ()
     stored = [v for v in variables if v.data and v.name in weights.tensors]
     if names := [v.name for v in stored if not np.array_equal(v.decode(), weights.tensors[v.name], equal_nan=True)]:
-        log.warning(
+        question(
+            log,
             "%s has other values for %s, but such constants keep the module's. Call load_state_dict before the fit",
             weights.path,
             ", ".join(names),
@@ -564,7 +567,8 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, fit_spec: FitSpec, run: Tra
         return
     new_rate = learning_rate_at(fit_spec, step, run.schedule_state)
     if not math.isclose(old_rate, new_rate):
-        log.warning(
+        question(
+            log,
             "resuming with epochs=%d changes the learning rate schedule: the rate at step %d is now %.3g instead of "
             "%.3g, so the result will differ from an uninterrupted run of that length",
             fit_spec.training.epochs,

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.sources import SettingSource
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
@@ -106,7 +107,7 @@ def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slot
     is_automatic = get_traits(request.strategy).is_automatic
     most = min(workers, training.virtual_workers or workers)
     if request.workers and most < workers:
-        log.warning("only %d of %d workers train, since training.virtual_workers = %d", most, workers, most)
+        question(log, "only %d of %d workers train, since training.virtual_workers = %d", most, workers, most)
     make_elastic = get_traits(strategy).make_elastic
     has_no_policy = getattr(strategy, "on_insufficient_slots", "") == "error"
     may_shrink = is_automatic or (has_no_policy and slots.tasks is not None and slots.within != "process")
@@ -167,7 +168,8 @@ def warn_of_waste(cluster: Cluster, fit_spec: FitSpec, workload: Workload, worke
     fix = f"Leave it unset to train on {format_workers(best)}"
     if cluster.is_explicit and workers > max(SMALL_CLUSTER, 2 * best) and fit_s * TOLERANCE >= best_s:
         rows = workload.batch_size / workers
-        log.warning(
+        question(
+            log,
             "training.workers = %d wastes task slots: each worker gets %.3g rows per step. %s at least as fast, or "
             "raise training.batch_size.",
             cluster.most,
@@ -175,11 +177,16 @@ def warn_of_waste(cluster: Cluster, fit_spec: FitSpec, workload: Workload, worke
             fix,
         )
     elif cluster.is_explicit and workers < best and fit_s > max(LONG_FIT_S, 2 * best_s):
-        log.warning(
-            "training.workers = %d leaves task slots idle. %s, about %.0f times as fast.", workers, fix, fit_s / best_s
+        question(
+            log,
+            "training.workers = %d leaves task slots idle. %s, about %.0f times as fast.",
+            workers,
+            fix,
+            fit_s / best_s,
         )
     elif not cluster.is_explicit and 4 * workers <= free.most and fit_s > LONG_FIT_S and fixed_by is not None:
-        log.warning(
+        question(
+            log,
             "Only %d of %d task slots can help with batches of %d rows. Leave %s unset to get large batches, "
             "or raise training.batch_size together with the learning rate.",
             workers,
@@ -262,7 +269,7 @@ def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, fit_spec: FitSpec
     fewer = next((n for n in counts if accepts_workers(strategy, fit_spec, n)), None)
     if fewer is None:
         raise ConfigError(f"{problem}. {fix}")
-    log.warning("%s, so the fit uses %s. %s", problem, format_workers(fewer), fix)
+    inform(log, "%s, so the fit uses %s. %s", problem, format_workers(fewer), fix)
     return WorkerChoice(strategy, fewer, "more would leave batch normalization too few rows")
 
 
@@ -283,7 +290,8 @@ def _warn_of_small_groups(strategy: Strategy, fit_spec: FitSpec, batch_size: int
 
 
 def _warn_of_few_rows(key: str, rows: float) -> None:
-    log.warning(
+    question(
+        log,
         "Batch normalization needs at least %d rows for reliable statistics, but %s leaves it %.3g. Change that "
         "setting, or use LayerNorm or GroupNorm.",
         MIN_BATCH_NORM_ROWS,

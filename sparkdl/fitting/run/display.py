@@ -12,6 +12,7 @@ from typing import Any
 from typing_extensions import Self
 
 from sparkdl._base.counting import DISPLAY, use_value
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell, show_temporarily
@@ -112,7 +113,7 @@ class FitProgressDisplay:
         try:
             metrics = model.evaluate(rows)
         except SparkdlError as error:
-            log.warning("the model is trained, but could not be tested: %s", error)
+            inform(log, "the model is trained, but could not be tested: %s", error)
             return
         scalars = {name: value for name, value in metrics.items() if isinstance(value, float)}
         text = "\n".join(f"test {name} {value:.4f}" for name, value in scalars.items())

@@ -12,6 +12,7 @@ from typing import cast
 import numpy as np
 
 from sparkdl import nn
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import StopRequest
 from sparkdl._base.typing import Array
@@ -99,7 +100,7 @@ class Outcome:
         self._stop.abort_if_cancelled(error)
         if not (hasattr(self, "model") and self._stop.is_set):
             return False
-        log.warning("the model is trained, but the fit was stopped before it had finished all later steps")
+        inform(log, "the model is trained, but the fit was stopped before it had finished all later steps")
         return True
 
 
@@ -182,7 +183,8 @@ def _reduce_workers_for_memory(plan: FitPlan, dataset: Dataset) -> FitPlan | Non
     demands = measure_demands(fit_spec, plan.strategy, dataset.shards, dataset.backend, plan.freeze, plan.callbacks)
     if workers >= plan.workers or all(demand.has_headroom(microbatch_size=1) for demand in demands):
         return None
-    log.warning(
+    inform(
+        log,
         "the hosts have too little memory for %d workers, so the fit takes %d. Give the executors more memory",
         plan.workers,
         workers,

@@ -16,6 +16,7 @@ from collections import deque
 from dataclasses import replace
 from statistics import median
 
+from sparkdl._base.logs import inform
 from sparkdl.backends.base import SchedulerClient, Shards, count_hosts
 from sparkdl.data import Placement
 from sparkdl.fitting.plan.training_plan import FitPlan
@@ -221,5 +222,11 @@ class FitGrowth:
     def _explain(self, workers: int, obstacle: str) -> None:
         if not self._is_explained:
             self._is_explained = True
-            level = logging.INFO if self.cluster.is_explicit else logging.WARNING
-            log.log(level, "the fit does not grow from %d to %d workers, because %s.", self.workers, workers, obstacle)
+            inform(
+                log,
+                "the fit does not grow from %d to %d workers, because %s.",
+                self.workers,
+                workers,
+                obstacle,
+                quiet=self.cluster.is_explicit,
+            )

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl import nn
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.fitting.run.batch_norm import measure_statistics
@@ -116,7 +117,7 @@ def _count_networks(planned: FitSpec, rows: int, share: float) -> int:
     passes = share * planned.training.epochs * planned.info.train_rows
     work = passes * planned.model.net.estimate_cost(planned.model.in_shape).work
     if work > MAX_WORK:
-        log.warning("a check for overfitting would take the driver too long. Set data.valid_fraction = 0.2 to get one")
+        inform(log, "a check for overfitting would take the driver too long. Set data.valid_fraction = 0.2 to get one")
     return min(FOLDS, math.ceil(ENOUGH_ROWS * FOLDS / rows), int(MAX_WORK / max(work, 1)))
 
 

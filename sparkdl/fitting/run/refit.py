@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
+from sparkdl._base.logs import question
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.info import get_statistics
 from sparkdl.fitting.arguments.request import FitRequest
@@ -33,7 +34,9 @@ def refit_on_all_rows(request: FitRequest, plan: FitPlan, outcome: Outcome) -> N
     if not awaits_refit(first.data) or first.stop_reason == INTERRUPTED:
         return
     if not has_converged(first.stop_reason, plan.callbacks):
-        log.warning("the model has not trained on the latest rows, because training was stopped: %s", first.stop_reason)
+        question(
+            log, "the model has not trained on the latest rows, because training was stopped: %s", first.stop_reason
+        )
         return
     outcome.keep(replace(first, stop_reason=INTERRUPTED))
     _announce(plan.callbacks, first)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl import nn
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
@@ -62,7 +63,7 @@ def shrink_and_assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bo
             shrunk, warnings = _shrink(model, loop, signals)
     except Exception as error:
         get_stop_request().abort_if_cancelled(error)
-        log.warning("the model is trained, but was not checked for overfitting: %s: %s", type(error).__name__, error)
+        inform(log, "the model is trained, but was not checked for overfitting: %s: %s", type(error).__name__, error)
         shrunk, warnings = model, ()
     if signals.stop_reason is not None:
         return stopped

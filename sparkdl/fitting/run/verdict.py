@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.api.inspection.verdict import Verdict
@@ -67,7 +68,7 @@ def add_verdict(
         return trained
     group_warnings = tuple(list_group_warnings(fit_spec, trained.history))
     for warning in group_warnings:
-        log.warning("%s", warning)
+        inform(log, "%s", warning)
     recorded = {} if is_changed else _find_recorded_metrics(trained, fit_spec, callbacks)
     request = get_stop_request()
     try:
@@ -80,13 +81,13 @@ def add_verdict(
                     trained, verdict = settled, other
     except Exception as e:
         request.abort_if_cancelled(e)
-        log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
+        inform(log, "the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
         return trained
     if verdict.split == "valid" and verdict.rows < (MIN_COMPUTED_ROWS if compute else MIN_ROWS):
         verdict = replace(verdict, beats_baseline=None, is_constant=False)
         verdict = replace(verdict, warnings=tuple(_list_warnings(verdict, trained.data.spec.label_name)))
     for warning in verdict.warnings:
-        log.warning("%s", warning)
+        inform(log, "%s", warning)
     return replace(trained, verdict=replace(verdict, warnings=(*group_warnings, *verdict.warnings)))
 
 
@@ -234,6 +235,6 @@ def _list_warnings(verdict: Verdict, label: str) -> Iterator[str]:
 def add_warnings(trained: TrainedModel, warnings: Sequence[str]) -> TrainedModel:
     """Log the warnings, and return the model with the warnings added to its verdict."""
     for warning in warnings:
-        log.warning("%s", warning)
+        inform(log, "%s", warning)
     verdict = trained.verdict and replace(trained.verdict, warnings=(*trained.verdict.warnings, *warnings))
     return replace(trained, verdict=verdict)

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.backends import Backend, Shards
@@ -45,7 +46,8 @@ def add_profile(shards: Shards, backend: Backend) -> None:
     if not len(x):
         return
     if x.ndim == 2 and x.shape[1] >= MIN_SPARSE_SIZE and np.count_nonzero(x) < SPARSE_SHARE * x.size:
-        log.warning(
+        inform(
+            log,
             'column %r is mostly zeros, but is stored as dense rows. In data.columns, set its kind to "sparse_vector" '
             "and its size to %d",
             info.spec.features[0],

@@ -11,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.logs import inform, question
 from sparkdl.api.sources import materialize_shards
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import DataInfo
@@ -108,7 +109,8 @@ def _update(statistics: TargetStatistics, old: DataSpec, shards: Shards, backend
     totals = sum_labels(statistics, shards, backend)
     if info.spec.label_columns == old.label_columns:
         return statistics.unite(totals)
-    log.warning(
+    question(
+        log,
         "the target statistics count only this fit's rows, because the label has changed. If it is the same "
         "quantity, keep the label's name %r",
         old.label_name,
@@ -170,7 +172,8 @@ def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:
 
 def _warn_of_dropped_cells(statistics: TargetStatistics, spec: DataSpec) -> None:
     if names := list(itertools.compress(statistics.describe_groups(), statistics.totals.limits < NO_LIMIT)):
-        log.warning(
+        inform(
+            log,
             "the target statistics of %s exceed their share of data.statistics_budget_mb = %g, so their rarest values "
             "count as unseen. Raise the setting for a new model to keep them",
             ", ".join(names),

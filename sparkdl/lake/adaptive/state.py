@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.refit import LastRefit
@@ -74,7 +75,7 @@ def read_state(files: Files, version: Version) -> AdaptiveState | None:
     try:
         record = read_checksummed_json(files, path)
     except (FileNotFoundError, *DAMAGED) as e:
-        log.warning("Ignoring the damaged file %s: %s", path, e)
+        inform(log, "Ignoring the damaged file %s: %s", path, e)
         return None
     check_format_version(record, FORMAT_VERSION, path)
     try:
@@ -85,5 +86,5 @@ def read_state(files: Files, version: Version) -> AdaptiveState | None:
         categories = CategoryHistory.from_bytes(contents[CATEGORIES])
         return AdaptiveState(networks, np.array(record["scores"], np.float64), categories, LastRefit(**record["refit"]))
     except (FileNotFoundError, *DAMAGED) as e:
-        log.warning("Ignoring the damaged state of version %s: %s", version.name, e)
+        inform(log, "Ignoring the damaged state of version %s: %s", version.name, e)
         return None

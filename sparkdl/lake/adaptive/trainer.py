@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
@@ -184,7 +185,7 @@ class AdaptiveTrainer:
         try:
             refitted = self._refit(selection, state, reason, stale)
         except EncoderLoadError as e:
-            log.warning("Keeping the updated model. A fit from scratch is due (%s), but fails: %s", reason, e.__cause__)
+            inform(log, "Keeping the updated model. A fit from scratch is due (%s), but fails: %s", reason, e.__cause__)
             return updated
         found = self.measure_recalls(selection, refitted.model, new)
         if _count_hits(found) < KEPT_RECALL * _count_hits(recalls):
@@ -282,7 +283,7 @@ class AdaptiveTrainer:
             while (version := self._find_version_before(selection, arrived[0])) is None and len(arrived) > 1:
                 del arrived[0]  # it arrived before the first version
         except ConfigError:
-            log.warning("Increase registry.keep to at least lake.label_delay, so that recent changes are followed")
+            question(log, "Increase registry.keep to at least lake.label_delay, so that recent changes are followed")
             return state.scores
         if version is None or has_model_changed(self._config, version):
             return state.scores

@@ -13,6 +13,7 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.lock import Lock
@@ -63,7 +64,7 @@ def _read(registry: RegistryReader, path: str) -> dict[str, Any] | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (NotARegularFileError, ValueError) as e:
-        log.warning("Ignoring the corrupt file %s: %s", path, e)
+        inform(log, "Ignoring the corrupt file %s: %s", path, e)
         return None
     check_format_version(content, FORMAT_VERSION, path)
     return content

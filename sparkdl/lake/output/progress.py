@@ -14,6 +14,7 @@ import numpy as np
 
 import sparkdl
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.text.encoders import encoders_to_tensors
 from sparkdl.nn.codec import encode
@@ -47,7 +48,7 @@ class ScoringJob:
         root = posixpath.join(parent, f".{name}.scoring-{_hash_text(self.source)}")
         version = _hash_text(repr((sparkdl.__version__, _identify_model(scorer), *self.options)))
         if set(list_folder(files, root)) - {version}:
-            log.warning("The model or the options differ from those of the stopped job, so all rows are scored again")
+            inform(log, "The model or the options differ from those of the stopped job, so all rows are scored again")
             files.delete(root)
         create_private_folder(files, root, output)
         return Progress(files, posixpath.join(root, version))
@@ -72,7 +73,7 @@ class Progress:
 
 def warn_not_resumable(output: str, cause: object) -> None:
     """Warn that the job cannot resume after an interruption, because it has no progress folder."""
-    log.warning("If this job stops, it cannot continue, because it has no folder beside %s: %s", redact(output), cause)
+    inform(log, "If this job stops, it cannot continue, because it has no folder beside %s: %s", redact(output), cause)
 
 
 def _identify_model(scorer: Scorer) -> str:

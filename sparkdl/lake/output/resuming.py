@@ -26,6 +26,7 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl._base.counting import RowCounter, show_count
+from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import VECTOR
 from sparkdl.backends.spark.errors import translate_spark_errors
@@ -132,7 +133,7 @@ class ResumableScoring(AbstractContextManager["ResumableScoring"]):
                 missing = missing.dropDuplicates([KEY, COPY]).join(read_finished(), [KEY, COPY], "left_anti")
                 counts, _ = _count_rows(missing, cost)
             if is_resumed:
-                log.warning("Continuing a stopped job: %s distinct rows are left to score", f"{counts.total():,}")
+                inform(log, "Continuing a stopped job: %s distinct rows are left to score", f"{counts.total():,}")
             # Each task has the same rows in the same order as without a stop, so even the rounding is the same.
             distinct = missing.repartition(tasks, BUCKET).dropDuplicates([BUCKET, KEY, COPY])
             writer = self.score(distinct.sortWithinPartitions(BUCKET, KEY, COPY)).select(KEY, COPY, *outputs).write

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from sparkdl._base.logs import inform
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
@@ -416,7 +417,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             except ConflictError:
                 raise
             except DataError as e:
-                log.warning("Comparing %d partitions by their files, as their rows cannot be read: %s", len(values), e)
+                inform(log, "Comparing %d partitions by their files, as their rows cannot be read: %s", len(values), e)
             else:
                 empty = _Content(0, f"{prefix}0:0", "")
                 known |= {(value, digests[value]): contents.get(value, empty).fingerprint for value in unknown}

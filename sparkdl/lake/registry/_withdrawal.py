@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Protocol
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
@@ -108,5 +109,5 @@ def _try_read_manifest(registry: History, version: Version) -> Manifest | None:
     try:
         return registry.read_manifest(version)
     except ModelFormatError:
-        log.warning("Version %s has no readable manifest, so its partitions are taken from its metadata", version.name)
+        inform(log, "Version %s has no readable manifest, so its partitions are taken from its metadata", version.name)
         return None

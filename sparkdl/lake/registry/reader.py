@@ -16,6 +16,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry._withdrawal import withdraw_later_versions
@@ -185,8 +186,8 @@ class RegistryReader:
             if version := self._read_version(name):
                 return replace(status, production=version, since=_parse_status(record).since), "status" in latest
             skipped.add(name)
-            log.warning(
-                "Version %s of %s is missing or corrupt; using the previous production version", name, self.root
+            inform(
+                log, "Version %s of %s is missing or corrupt; using the previous production version", name, self.root
             )
         return replace(status, since=None), True
 
@@ -216,7 +217,7 @@ class RegistryReader:
         except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
             return None
         except DAMAGED as e:
-            log.warning("Skipping the corrupt version %s of %s: %s", name, self.root, e)
+            inform(log, "Skipping the corrupt version %s of %s: %s", name, self.root, e)
             return None
 
     def _list_numbered_entries(self, subfolder: str) -> list[str]:

@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import quote
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.logs import inform
 from sparkdl.lake.partitions.window import NO_NEW_DATA
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
@@ -120,7 +121,7 @@ def _read_records(registry: RegistryReader, names: list[str]) -> dict[str, RunRe
         try:
             return _validate_record(read_checksummed_json(registry.files, _build_record_path(registry, name)), name)
         except DAMAGED as e:
-            log.warning("Skipping the corrupt run record %s: %s", name, e)
+            inform(log, "Skipping the corrupt run record %s: %s", name, e)
             return None
 
     with ThreadPoolExecutor(READERS) as pool:

@@ -16,6 +16,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry._withdrawal import reinstate_version, withdraw_later_versions
@@ -175,7 +176,7 @@ class Registry(RegistryReader):
         with suppress(FileNotFoundError):
             unfinished = self.files.read_bytes(self._join_to_root(UNFINISHED)).decode().split()
             if to is None and status.since and unfinished[1:] == ["rollback", current.name, status.since.when]:
-                log.warning("Finishing the earlier rollback to version %s. To go further back, use --to", current.name)
+                inform(log, "Finishing the earlier rollback to version %s. To go further back, use --to", current.name)
                 return self._update_mlflow(current, self._read_version(unfinished[0]), mlflow)
         target = self._find_rollback_target(status) if to is None else self.version(to)
         if target is None:
@@ -385,7 +386,7 @@ class Registry(RegistryReader):
             if even_without_runs or self.files.exists(self._join_to_root(RUNS_FOLDER)):
                 write_retraining_report(self, update_caches=False)
         except Exception as e:
-            log.warning("Could not write the HTML report: %s", redact_text(str(e)))
+            inform(log, "Could not write the HTML report: %s", redact_text(str(e)))
 
     def switch_production(
         self, name: str, expected: str | None, reason: str, action: str, *, holds_data: bool = True

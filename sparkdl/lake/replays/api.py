@@ -13,6 +13,7 @@ from dataclasses import replace
 from pyspark.sql import SparkSession
 
 from sparkdl._base.credentials import mask_keys_in_errors
+from sparkdl._base.logs import inform
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import RegistryConfig
 from sparkdl.errors import ConflictError, DataError
@@ -97,7 +98,7 @@ def _run_each(
         except ConflictError:
             raise
         except DataError as e:
-            log.warning("The run as of %s was stopped: %s", value, e)
+            inform(log, "The run as of %s was stopped: %s", value, e)
             decision = "stopped"
             error = e
         step = ReplayStep(value, decision, round(time.monotonic() - start, 2))

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config
 from sparkdl.config.retraining import PromotionRulesConfig
@@ -62,7 +63,7 @@ def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun],
                 except ConflictError:
                     raise
                 except DataError as e:
-                    log.warning("Partition %s cannot be scored: %s", step.partition, e)
+                    inform(log, "Partition %s cannot be scored: %s", step.partition, e)
             steps.append(step)
             skipped = Quarantine(config.checks, listing, quarantine).skipped
             if production is not None:

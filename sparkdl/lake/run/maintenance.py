@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.logs import inform
 from sparkdl.config.retraining import RegistryConfig
 from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.mlflow import sync_champion_alias
@@ -38,4 +39,4 @@ def maintain_registry(
         except Exception as e:
             if isinstance(e, IncompleteError) and result is not None:
                 raise
-            log.warning("Could not %s: %s", what, redact_text(str(e)))
+            inform(log, "Could not %s: %s", what, redact_text(str(e)))

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.nn import Layout
 from sparkdl.nn.layout import view_segment
@@ -51,7 +52,7 @@ class OptimizerState(Callback):
         assert self._layout is not None
         state = without_average(run.opt_state)
         if {name.partition("/")[0] for name in self._before} != state.keys():
-            log.warning("Resetting the optimizer state, because the previous version used a different optimizer")
+            inform(log, "Resetting the optimizer state, because the previous version used a different optimizer")
             return
         for name, state_vector in state.items():
             if name in self._before:

@@ -16,6 +16,7 @@ import pyspark
 
 import sparkdl
 from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.logs import inform
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config, to_dict
@@ -213,8 +214,8 @@ class RetrainRun:
         latest = self.registry.latest()
         if latest is None or latest.about.get("as_of") != self.as_of:
             return None
-        log.warning(
-            "Finishing an earlier run for %s, which stopped after publishing version %s", self.as_of, latest.name
+        inform(
+            log, "Finishing an earlier run for %s, which stopped after publishing version %s", self.as_of, latest.name
         )
         return self.promote_and_record(latest)
 
@@ -243,7 +244,7 @@ class RetrainRun:
             return False
         manifest = self.registry.read_manifest(version)
         if learned := Quarantine(self.config.checks, manifest).excluded & {*manifest.partition_values}:
-            log.warning("Training from scratch, because the model has learned the excluded partition %s", min(learned))
+            inform(log, "Training from scratch, because the model has learned the excluded partition %s", min(learned))
         return bool(learned)
 
     def _parse_partition_value(self, value: str) -> Any:
@@ -326,7 +327,7 @@ class RetrainRun:
         champion = self._status.production
         selection, trainer = self._select_and_check_data(parent_version, self._save_quarantine)
         if self.repetition is None and 2 * len(selection.rewritten) > len(selection.manifest.partitions):
-            log.warning("Training from scratch, because most partitions were rewritten since the model learned them")
+            inform(log, "Training from scratch, because most partitions were rewritten since the model learned them")
             self._status = replace(self._status, quarantine=self.registry.read_status().quarantine)
             return self._train(None, lock)
         manifest = selection.manifest
@@ -471,12 +472,12 @@ class RetrainRun:
         reason = redact_text(str(error)) or type(error).__name__
         seconds = self.phases.seconds
         if "retained" in self.record:
-            log.warning("%s", RetainedRows(**self.record["retained"]))
+            inform(log, "%s", RetainedRows(**self.record["retained"]))
         try:
             outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": format_current_utc_time()}
             save_run_record(self.registry, self.record | outcome)
         except Exception as e:  # keep the original error
-            log.warning("Could not write the run record for %s: %s", self.as_of, e)
+            inform(log, "Could not write the run record for %s: %s", self.as_of, e)
 
     def _load_model(self, version: Version) -> TrainedModel:
         if version.name not in self._models:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact
+from sparkdl._base.logs import inform, question
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel, load, parse_data_info
@@ -85,7 +86,8 @@ def train_candidate(
     """
     assert config.registry is not None
     if parent_version is not None and has_effort_changed(config, parent_version):
-        log.warning(
+        question(
+            log,
             'training.effort = "%s" has no effect, because the run fine-tunes the networks of version %s. '
             "To apply it, use --from-scratch (from_scratch=True in Python).",
             config.training.settings.effort,
@@ -228,7 +230,7 @@ def plan_checkpoints(
         if name == digest or _is_same_run(registry.files, posixpath.join(folder, name), identity):
             digest = name
         else:
-            log.warning("deleting the checkpoints of an unfinished run, whose data, settings or release differ")
+            inform(log, "deleting the checkpoints of an unfinished run, whose data, settings or release differ")
             registry.files.delete(posixpath.join(folder, name))
     registry.files.mkdirs(posixpath.join(folder, digest))
     registry.files.write_bytes(posixpath.join(folder, digest, IDENTITY), identity.encode())

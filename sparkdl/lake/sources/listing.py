@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
+from sparkdl._base.logs import inform
 from sparkdl.data.io.options import NEVER_DATA, is_backup_file
 from sparkdl.data.spark.location import escape_glob, locate
 from sparkdl.data.tables.scans import LIBRARIES, LakeFile
@@ -115,10 +116,10 @@ def _is_data_file(path: str, format: str) -> bool:
     if any(map(_is_hidden, path.split("/"))) or re.fullmatch(NEVER_DATA, posixpath.basename(path)):
         return False
     if is_backup_file(path):
-        log.warning("Skipping %s, which is a backup or temporary file", path)
+        inform(log, "Skipping %s, which is a backup or temporary file", path)
         return False
     if format in BINARY_FORMATS and path.lower().endswith(DOCUMENT_SUFFIXES):
-        log.warning("Skipping %s, which is not a %s file", path, format)
+        inform(log, "Skipping %s, which is not a %s file", path, format)
         return False
     return True
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any, NamedTuple
 
+from sparkdl._base.logs import inform
 from sparkdl._base.text import format_table
 from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
 from sparkdl.data.spec import MIN_STORED_ROWS
@@ -89,7 +90,7 @@ class DataQualityReport:
                 if (svg := draw_drift_histograms(name, self.compared[name])) is not None:
                     files.write_bytes(f"{folder}/drift-{stem}.svg", svg)
             except Exception as e:  # a plot must never fail the run
-                log.warning("Could not plot the drift of column %r: %s", name, e)
+                inform(log, "Could not plot the drift of column %r: %s", name, e)
 
 
 def run_data_quality_checks(

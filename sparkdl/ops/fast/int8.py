@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, Real2, inline, supports_dtypes
 from sparkdl.compiled.blas import get_blas_substitutes, get_product_helpers, run_in_parts
@@ -82,7 +83,7 @@ def uses_vnni() -> bool:
     multiply = functools.partial(_multiply, x, W, None, None, NO_EPILOGUE, None)
     is_exact = np.array_equal(multiply(True), multiply(False))
     if not is_exact:
-        log.warning("VNNI gave wrong int8 products on this host, so the slower portable kernel is used.")
+        inform(log, "VNNI gave wrong int8 products on this host, so the slower portable kernel is used.")
     return is_exact
 
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._base.fields import NON_NEGATIVE
+from sparkdl._base.logs import question
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.traffic import estimate_compression_traffic
@@ -89,9 +90,10 @@ class AllReduce(PeerStrategy):
     def check(self, task: FitSpec, workers: int) -> None:
         check_fit_compatibility(self, task)
         if self.shard_tables and task.sparse_embeddings is None:  # only a warning: table sizes depend on the data
-            log.warning(
+            question(
+                log,
                 "strategy.shard_tables has no effect, so each worker holds the whole model. Embedding tables must hold "
-                "most of the parameters and 4 times as many rows as one step looks up."
+                "most of the parameters and 4 times as many rows as one step looks up.",
             )
         layout = task.model.layout
         itemsize = np.dtype(task.training.dtype).itemsize
@@ -99,7 +101,7 @@ class AllReduce(PeerStrategy):
             self.compressor, layout.num_trainable, itemsize, workers, layout.trainable_segments
         )[2]
         if warning:
-            log.warning("strategy.compressor: %s", warning)
+            question(log, "strategy.compressor: %s", warning)
 
     def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning | None:
         if not self.shard_tables or task.sparse_embeddings is None:

@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from sparkdl import simulate
 from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.logs import question
 from sparkdl._base.omissions import allow_omitting, declare_omitted_names
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
@@ -218,7 +219,8 @@ class ModelAveraging(PeerStrategy):
         momentum = options.outer.get_momentum(replicas)
         rounds = fit_spec.total_steps // options.period
         if momentum > COSTLY_MOMENTUM and (fit_spec.has_default_optimizer or rounds * (1 - momentum) < policy.memories):
-            log.warning(
+            question(
+                log,
                 "An outer momentum of %.2g is likely to cost accuracy: it needs a rate that is tuned for it, and about "
                 "%.0f rounds, of which this fit has %d. Lower it, or leave strategy.outer unset.",
                 momentum,
@@ -227,7 +229,8 @@ class ModelAveraging(PeerStrategy):
             )
         is_chosen = policy.choose_optimizer_state(self.optimizer_state, is_shared=True) != "average"
         if replicas > 1 and is_chosen and needs_shared_optimizer_state(fit_spec, replicas):
-            log.warning(
+            question(
+                log,
                 'strategy.optimizer_state = "%s" costs accuracy with %s on %d replicas. Leave it unset to average it.',
                 self.optimizer_state,
                 type(fit_spec.optimizer).__name__,

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.outputs import require_replaceable_file, write_file
@@ -155,7 +156,7 @@ class Callbacks(Callback):
             try:
                 callback.on_failure(run, error)
             except Exception as e:
-                log.warning("%s: %s", type(callback).__name__, e)
+                inform(log, "%s: %s", type(callback).__name__, e)
 
     def store_callback_states(self, run: TrainState) -> None:
         """Copy each callback's state to `run.callback_state`, in preparation for a checkpoint.

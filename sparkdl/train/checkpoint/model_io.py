@@ -23,6 +23,7 @@ import numpy as np
 
 import sparkdl
 from sparkdl._base.inputs import Inputs
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError, TrainingError
 from sparkdl.nn import Layer, Loss, Model
@@ -290,5 +291,5 @@ def _encode_metrics(metrics: tuple[Metric, ...]) -> list[dict[str, Any]]:
     """Encode the built-in metrics. Custom metrics are skipped with a warning, so that saving succeeds."""
     custom = [m.name for m in metrics if type(m) not in METRICS.values()]
     if custom:
-        log.warning("custom metrics are not saved with the model: %s", ", ".join(custom))
+        inform(log, "custom metrics are not saved with the model: %s", ", ".join(custom))
     return [encode_metric(m) for m in metrics if m.name not in custom]

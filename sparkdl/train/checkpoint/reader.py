@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError, reraise_as
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
@@ -63,7 +64,7 @@ def read_latest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
         try:
             return _read_checkpoint(files, path)
         except DAMAGED as e:
-            log.warning("checkpoint %s is damaged (%s); trying the one before it", path, e)
+            inform(log, "checkpoint %s is damaged (%s); trying the one before it", path, e)
     return None
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from sparkdl._base.logs import inform
 from sparkdl.storage.files import Files
 from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import read_checksummed_json
@@ -92,7 +93,7 @@ class CheckpointFolder:
                 if oldest is None:
                     raise
                 path = self.path(oldest)
-                log.warning("the disk is full: deleting checkpoint %s to make room for %s", path, name)
+                inform(log, "the disk is full: deleting checkpoint %s to make room for %s", path, name)
                 self.files.delete(path)
         self._summaries[name] = summary
 

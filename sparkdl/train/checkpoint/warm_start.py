@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
@@ -90,7 +91,7 @@ class SavedWeights(NamedTuple):
         except ValueError as e:
             raise ModelFormatError(f"{self.path} was written for another model. {e}") from e
         if report.unloaded_names:
-            log.warning("%s: %s. The output layer is trained from scratch.", self.path, report)
+            inform(log, "%s: %s. The output layer is trained from scratch.", self.path, report)
 
 
 def is_weights_file(path: str) -> bool:

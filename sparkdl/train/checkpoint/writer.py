@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 import sparkdl
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import describe_kernel_backend
 from sparkdl.errors import ConfigError, ModelFormatError, TrainingError
@@ -148,7 +149,7 @@ class CheckpointManager:
                     f"The checkpoint {path} could not be written ({e}). Repair the storage and run the job again, or "
                     "choose another checkpoint folder."
                 ) from e
-            log.warning("checkpoint %s could not be written; training continues without it: %s", path, e)
+            inform(log, "checkpoint %s could not be written; training continues without it: %s", path, e)
             return
         self._last_saved = run.epoch, run.step
         self._failed_writes = 0
@@ -291,7 +292,8 @@ def _warn_of_library_changes(checkpoint: Checkpoint, params: Array) -> None:
     """Warn if different library versions or kernels may prevent a bitwise identical resumption."""
     present = _get_library_versions(params)
     if changed := {name: v for name, v in checkpoint.state["versions"].items() if v != present.get(name)}:
-        log.warning(
+        inform(
+            log,
             "checkpoint %s was written with %s; with %s the results may not be bitwise identical",
             checkpoint.path,
             ", ".join(f"{name} {v}" for name, v in changed.items()),

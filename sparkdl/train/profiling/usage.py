@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array
 from sparkdl.compiled import KernelStatus
 
@@ -76,14 +77,15 @@ class ResourceUsageByRank:
     def record_numba_status(self, rank: int, status: KernelStatus) -> None:
         """Record whether a rank uses compiled kernels. Warn once for each cause that forces ranks to use NumPy."""
         if status.problem and not any(other and other.problem == status.problem for other in self.kernels):
-            log.warning("Rank %d (%s) uses the slower NumPy kernels: %s", rank, self.places[rank], status.problem)
+            inform(log, "Rank %d (%s) uses the slower NumPy kernels: %s", rank, self.places[rank], status.problem)
         self.kernels[rank] = status
 
     def report_bfloat16_emulation(self) -> bool:
         """Warn if a rank emulates bfloat16. Return True once a warning was logged or all ranks have reported."""
         ranks = [rank for rank, status in enumerate(self.kernels) if status and not status.has_bfloat16]
         if ranks:
-            log.warning(
+            question(
+                log,
                 "Rank %d (%s) emulates bfloat16, which is slower than float32, because it lacks the avx512_bf16 "
                 'instructions or numba. Set training.precision = "float32" unless you are testing the accuracy',
                 ranks[0],

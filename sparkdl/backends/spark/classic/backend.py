@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from pyspark import RDD
 from pyspark.sql import SparkSession
 
+from sparkdl._base.logs import inform
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots, _WorkerLauncher
 from sparkdl.backends.spark.allocation import (
     estimate_task_capacity,
@@ -179,5 +180,5 @@ class SparkBackend(BaseSparkBackend):
                 holders = locate_cached_partitions(rdd)
             return assign_executors(holders, executors) == holders
         except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change
-            log.warning("cannot locate the data shards, so each worker rewrites its own: %s", summarize_error(error))
+            inform(log, "cannot locate the data shards, so each worker rewrites its own: %s", summarize_error(error))
             return False

@@ -12,6 +12,7 @@ from weakref import WeakSet
 from py4j.protocol import Py4JError
 from pyspark import SparkContext
 
+from sparkdl._base.logs import inform
 from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
 from sparkdl.spark.jobs import SparkJobTracker, add_job_tag
 
@@ -54,7 +55,7 @@ class CallbackDeadlockWatcher:
                 elif since is None:
                     since = time.monotonic()
                 elif time.monotonic() - since >= self._wait_s:
-                    log.warning("cancelling a callback's Spark job %s", BLOCKED)
+                    inform(log, "cancelling a callback's Spark job %s", BLOCKED)
                     scala = self._context._jsc.sc()
                     for job in scala.statusTracker().getJobIdsForTag(self._tag):
                         scala.cancelJob(job, BLOCKED)  # cancelJobsWithTag takes no reason in Spark 3.5

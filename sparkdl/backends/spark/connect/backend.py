@@ -20,6 +20,7 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
+from sparkdl._base.logs import inform
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.versions import check_connect_supported
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
@@ -89,7 +90,8 @@ class ConnectBackend(BaseSparkBackend):
         reference = broadcast_via_connect(self._spark, value, room)
         self._enclosed.append(reference)
         if self._uploaded_bytes < LEFT_BYTES <= self._uploaded_bytes + reference.left:
-            log.warning(
+            inform(
+                log,
                 "This fit has uploaded %.0f MB of weights, which the Spark Connect server keeps until the session "
                 "ends. Train large networks with allreduce or through spark-submit.",
                 (self._uploaded_bytes + reference.left) / 1e6,

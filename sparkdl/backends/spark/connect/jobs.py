@@ -12,6 +12,7 @@ from functools import partial
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
+from sparkdl._base.logs import inform
 from sparkdl._base.versions import add_note
 from sparkdl.backends.spark.connect.values import VALUES, pickle_to_arrow_batches, unpickle_from_arrow_batches
 from sparkdl.backends.spark.peers import RankTask, SparkTrainingJob
@@ -68,7 +69,7 @@ class ConnectTrainingJob(SparkTrainingJob):
             except SPARK_ERRORS:
                 if self._cancelled or not self._late:
                     raise
-            log.warning("the workers got no task slots within %g s; starting them one by one", START_S)
+            inform(log, "the workers got no task slots within %g s; starting them one by one", START_S)
             self._barrier = False
             self._acquire_startup_turn()
             return self._run_stage()
@@ -87,7 +88,7 @@ class ConnectTrainingJob(SparkTrainingJob):
                 self._jobs.cancel()
             elif self._callbacks.get_idle_seconds() >= WAIT_S + (0.0 if self._task.barrier else SCALE_UP_S):
                 self._blocked = True
-                log.warning("cancelling a callback's Spark job %s", BLOCKED)
+                inform(log, "cancelling a callback's Spark job %s", BLOCKED)
                 self._callbacks.cancel()
         self._callbacks.stop_progress_reports()
 

@@ -16,6 +16,7 @@ from typing_extensions import Self
 
 from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.inputs import Input
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.data.io import quantities
@@ -139,7 +140,7 @@ class Number(Kind):
             if self.needs_unit:
                 problems.add(name, f"without the unit {self.unit!r}", bare, example)
             else:
-                log.warning("column %r: numbers without a unit, such as %s, are read as percentages", name, example)
+                inform(log, "column %r: numbers without a unit, such as %s, are read as percentages", name, example)
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         if 0 < np.count_nonzero(~np.isnan(stats.sample)) < stats.min_stored_rows:

@@ -11,6 +11,7 @@ from typing import Literal
 import numpy as np
 
 from sparkdl._base.fields import COUNT, NATURAL, NON_NEGATIVE
+from sparkdl._base.logs import question
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.traffic import estimate_compression_traffic
@@ -261,7 +262,7 @@ class ModelParallel(PeerStrategy):
                 trainable = shift_segment_offsets_to_zero([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
                 if warning := estimate_compression_traffic(self.compressor, size, itemsize, ranks, trainable).warning:
-                    log.warning("strategy.compressor: %s", warning)
+                    question(log, "strategy.compressor: %s", warning)
                     return
 
     def _make_memory_error(self, fit_spec: FitSpec, workers: int, stage_counts: range) -> ConfigError:
