@@ -27,7 +27,7 @@ API = tomllib.loads(Path(__file__).with_name("api.toml").read_text(encoding="utf
 SECTION = re.compile(r"(?m)^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?):\n((?:    .*\n|\n(?=    ))+)")
 EXCEPTIONS = {name: getattr(errors, name).exit_code for name in errors.__all__}
 WITH_UNLISTED_BASE = ("Registry",)  # classes whose inherited methods no other entry documents
-LOGGED = {"warning", "error"}
+WARNINGS = {"inform": "information", "question": "choice"}  # the category that each function gives
 
 
 def write(folder: Path) -> None:
@@ -193,15 +193,22 @@ def _escape_cell(text: str) -> str:
 
 
 def _find_messages(path: Path) -> Iterator[tuple[str, str]]:
-    """Yield (message template, exception or log level) for each message in a source file."""
+    """Yield (message template, exception or category) for each message in a source file."""
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if not isinstance(node, ast.Call) or not node.args:
             continue
         name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
-        logged = name in LOGGED and getattr(getattr(node.func, "value", None), "id", "") == "log"
-        text = _extract_template(node.args[0]) if logged or name in EXCEPTIONS or name == "ValueError" else ""
+        if name in WARNINGS:
+            message, severity = node.args[1], f"warning: {WARNINGS[name]}"
+        elif name == "error" and ast.unparse(node.func) == "log.error":
+            message, severity = node.args[0], "logged"
+        elif name in EXCEPTIONS or name == "ValueError":
+            message, severity = node.args[0], f"{name}, exit code {EXCEPTIONS.get(name, 1)}"
+        else:
+            continue
+        text = _extract_template(message)
         if len(text.replace("…", "").strip()) > 15:
-            yield text, "logged" if logged else f"{name}, exit code {EXCEPTIONS.get(name, 1)}"
+            yield text, severity
 
 
 def _extract_template(node: ast.expr) -> str:
