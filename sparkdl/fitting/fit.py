@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -27,7 +26,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.base_models import bind_weights, find_loaded_module, identify_base_model
 from sparkdl.fitting.arguments.keywords import ARGUMENT_HINTS, keep_recipe, merge_learning_rate, merge_training
 from sparkdl.fitting.arguments.presets import Preset
-from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments, to_checkpoint_plan
+from sparkdl.fitting.arguments.request import resolve_arguments, to_checkpoint_plan
 from sparkdl.fitting.arguments.settings import (
     Build,
     FitSettings,
@@ -40,12 +39,13 @@ from sparkdl.fitting.guesses.short_form import Call, GivenArguments, complete_ca
 from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import CheckpointPlan
-from sparkdl.fitting.plan.training_plan import write_shards_and_plan
+from sparkdl.fitting.plan.training_plan import plan_training
 from sparkdl.fitting.run.display import FitProgressDisplay, title_network
 from sparkdl.fitting.run.execution import Outcome, train
 from sparkdl.fitting.run.finishing import awaits_refit
 from sparkdl.fitting.run.recording import record_call
 from sparkdl.fitting.run.refit import refit_on_all_rows
+from sparkdl.fitting.shards.dataset import read_data
 from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
@@ -145,7 +145,7 @@ def fit(
             module also takes `torch.optim` SGD, Adam, AdamW, NAdam, Adagrad, Adadelta or RMSprop, and trains only that
             optimizer's parameters.
         schedule: Learning rate schedule. A PyTorch scheduler steps after each update, unless it is passed as
-            `{"scheduler": scheduler, "interval": "epoch"}`.
+            `{"scheduler": scheduler, "interval": "epoch"}`. One that seems to count epochs needs an interval.
         training: Epochs, batch size and other hyperparameters. The fit chooses those that you omit.
         strategy: How training is distributed. Defaults to `Auto`.
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
@@ -214,7 +214,7 @@ def fit(
         FitSettings(call.net, call.loss, *rules, metrics, resolve_callbacks(callbacks), scale_lr),
         on_start=on_start,
         on_interrupt=on_interrupt,
-        loaded_module=find_loaded_module(weights) if net is None else None,
+        loaded_module=find_loaded_module(weights, loss, optimizer) if net is None else None,
         classes=classes,
         strategy=strategy,
         checkpoints=checkpoints,
@@ -255,18 +255,15 @@ def run_fit(
         if on_start is not None:
             on_start(fit_spec)
 
-    def resolve(**others: Any) -> FitRequest:
-        shown = replace(settings, callbacks=display.callbacks)
-        resolved = resolve_arguments(source, spec, shown, valid=valid, **options, **others)
-        return replace(resolved, hints=call.hints, decisions=[*call.decisions, *resolved.decisions])
-
     with warn_of_earlier_result(), source.supervise() as stop:
-        request = resolve()
+        shown = replace(settings, callbacks=display.callbacks)
+        request = resolve_arguments(source, spec, shown, valid=valid, **options)
+        request = replace(request, hints=call.hints, decisions=[*call.decisions, *request.decisions])
         warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display, warn_once():
             Callbacks(display.callbacks).start_phase("reading the data")
-            with ExitStack() as resources:
-                request, dataset, plan = write_shards_and_plan(request, resolve, resources)
+            with read_data(request) as dataset:
+                plan = plan_training(request, dataset)
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 display.show_plan(plan, request.recipe, dataset)

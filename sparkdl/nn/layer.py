@@ -127,6 +127,8 @@ class Ctx:
     step_key: tuple[int, ...] | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The rows of all forward passes of the step, on all workers. None means that there is only this pass.
     step_rows: int | None = field(default=None, kw_only=True, compare=False, repr=False)
+    # The numbers of this step, for an imported loss that changes during the fit.
+    step_values: Array | None = field(default=None, kw_only=True, compare=False, repr=False)
     # If set, a transformer's dropout masks follow from these 32 bits and the sample, on any worker and in any batch.
     mask_seed: int | None = field(default=None, kw_only=True, compare=False, repr=False)
     # If a `Sequential` has trimmed the padding: the position of the first remaining step, and the untrimmed length.

@@ -21,6 +21,7 @@ from sparkdl._base.fields import (
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
 from sparkdl.data.shards.batch_plan import BatchPlan
@@ -214,6 +215,7 @@ class FitSpec:
         shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens. None until
             training begins.
         masks_by_sample: Whether a transformer's dropout masks follow from the sample, instead of from the worker.
+        step_values: The numbers (epochs, steps or 1, K) of an imported loss that changes during the fit.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
@@ -235,11 +237,14 @@ class FitSpec:
     update_settings: tuple[float, int] | None = field(default=None, kw_only=True, repr=False)
     shared_rows: bool | None = field(default=None, kw_only=True, repr=False)
     masks_by_sample: bool = field(default=False, kw_only=True, repr=False)
+    step_values: Array | None = field(default=None, kw_only=True, repr=False, compare=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         if self.model.precision != self.training.precision:
             object.__setattr__(self, "model", replace(self.model, precision=self.training.precision))
+        if getattr(self.model.loss, "is_sum", False):
+            object.__setattr__(self, "divisor", Divisor(minibatches=self.training.accumulate))
         if isinstance(self.optimizer, Muon):
             object.__setattr__(self, "optimizer", bind_to_model(self.optimizer, self.model))
         if self.teacher is not None and self.training.mixup is not None:

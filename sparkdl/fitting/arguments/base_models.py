@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import copy
-import logging
 import os
 import posixpath
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -20,11 +20,10 @@ from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
+from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders
-
-log = logging.getLogger(__name__)
 
 
 def bind_weights(source: Source, weights: Any, label: Any, features: Any) -> tuple[Source, Any]:
@@ -37,13 +36,18 @@ def bind_weights(source: Source, weights: Any, label: Any, features: Any) -> tup
     return open_source(rows), weights
 
 
-def find_loaded_module(weights: Any) -> Any:
-    """Return the PyTorch module that `from_pretrained` has imported as `weights`, or None."""
+def find_loaded_module(weights: Any, loss: Any, optimizer: Any) -> Any:
+    """Return the PyTorch module that `from_pretrained` has imported as `weights`, or None.
+
+    Raises:
+        ConfigError: If the fit would replace the loss or the optimizer of a `LightningModule` by a default.
+    """
     module = weights._loaded_module if isinstance(weights, TrainedModel) else None
-    if is_lightning_module(module) and "training_step" in list_overrides(module):
-        log.warning(
-            "a model from from_pretrained is trained without training_step and configure_optimizers. To use them, pass "
-            "the LightningModule as the network instead"
+    is_incomplete = loss is None or isinstance(optimizer, Mapping | None)
+    if is_lightning_module(module) and "training_step" in list_overrides(module) and is_incomplete:
+        raise ConfigError(
+            "A model from from_pretrained lacks the training_step and configure_optimizers of its LightningModule. "
+            "Pass net=model.to_torch() instead of weights=model, or pass both a loss and an optimizer."
         )
     return module
 

@@ -205,7 +205,7 @@ def _join(losses: Sequence[Any], graph: OperatorGraph | None) -> Loss:
         is_foreign = is_foreign_loss(loss)
         part = _convert_for_outputs(loss, [shape], None, Targets()) if is_foreign else resolve_component("loss", loss)
         has_own_mean = part.target == "classes" and getattr(loss, "weight", None) is not None
-        if is_foreign and (has_own_mean or not part.comparable):
+        if is_foreign and (has_own_mean or getattr(part, "is_sum", False) or not part.comparable):
             raise ConfigError(
                 f"A list averages each loss over the rows, unlike this {type(loss).__name__}. Pass a function of the "
                 "outputs and the targets that adds the losses."

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -15,7 +14,6 @@ from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, Placement
 from sparkdl.data.info import get_statistics
 from sparkdl.defaults.resolved import ResolvedSettings
-from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.habits import list_habit_warnings
 from sparkdl.fitting.arguments.loss_groups import warn_of_few_negatives
 from sparkdl.fitting.arguments.request import FitRequest
@@ -42,7 +40,7 @@ from sparkdl.fitting.plan.workload import Workload, measure_workload
 from sparkdl.fitting.recipes.base import Choice
 from sparkdl.fitting.recipes.selection import choose_recipe, describe_network
 from sparkdl.fitting.run.finishing import Finisher
-from sparkdl.fitting.shards.dataset import Dataset, read_data
+from sparkdl.fitting.shards.dataset import Dataset
 from sparkdl.fitting.shards.sample import read_first_rows
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.layout import FrozenParameters

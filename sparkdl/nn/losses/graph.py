@@ -50,6 +50,7 @@ class GraphLoss(Loss):
         is_batch_mean: Whether the graph gives every row the mean loss of its batch, which rules out sample weights.
         predicted: Number of leading outputs that are predictions, if the others serve only the loss.
         class_names: The names of the classes, if there is one class per position.
+        is_sum: Whether a step follows the gradient of the sum over its minibatch. The reported loss is still a mean.
     """
 
     graph: Layer
@@ -62,6 +63,7 @@ class GraphLoss(Loss):
     is_batch_mean: bool = field(default=False, kw_only=True)
     predicted: int | None = field(default=None, kw_only=True)
     class_names: tuple[str, ...] = field(default=(), kw_only=True)
+    is_sum: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -76,7 +78,7 @@ class GraphLoss(Loss):
     def _graph(self) -> OperatorGraph:
         """The graph. A mean that is not over the rows has its counts as further outputs."""
         graph = cast(OperatorGraph, self.graph)
-        return add_counts(graph) if self.is_batch_mean else graph
+        return add_counts(graph) if self.is_batch_mean and not self.is_sum else graph
 
     def _list_differentiated_outputs(self) -> list[int]:
         """Return the positions of the network's outputs that get a gradient."""
@@ -110,10 +112,11 @@ class GraphLoss(Loss):
         losses, weights, *counts = self._graph._compute_outputs({}, inputs, Run(Ctx(rng=rng), z.dtype), trace)
         if counts:
             w = w * (float(np.mean(counts)) / rows)
+        shares = w / rows if self.is_sum and self.is_batch_mean else w  # each row then holds the whole sum
         losses = trace.finish(losses)
         with np.errstate(all="ignore"):
-            dz = trace.compute_input_gradient(w.astype(z.dtype))
-        return float(w @ losses), float(w @ stop_gradient(weights)), dz
+            dz = trace.compute_input_gradient(shares.astype(z.dtype))
+        return float(shares @ losses), float(w @ stop_gradient(weights)), dz
 
     def _shape_targets(self, y: Array, z: Array) -> Array:
         """Return the targets in the graph's shape. Lists get the length of the outputs z (N, T, ...)."""

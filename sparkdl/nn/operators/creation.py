@@ -60,6 +60,11 @@ def _full(size: Sequence[int], fill_value: Any, dtype: str | None, *, run: Run) 
 
 
 @register()
+def _step_value(value: Any, index: int, *, run: Run) -> Any:
+    return value if run.ctx.step_values is None else np.asarray(run.ctx.step_values[index], value.dtype)
+
+
+@register()
 def _new_full(x: Any, size: Sequence[int], fill_value: Any, dtype: str | None, *, run: Run) -> Any:
     return np.full(size, fill_value, run.resolve_dtype(dtype, x.dtype))
 

@@ -261,7 +261,7 @@ class Converter:
             return lambda x: self.emit("reshape", x, shape)
         if name in CASTS:
             return lambda x: self.emit("to", x, self._name_dtype(result.dtype))
-        if name not in OPERATORS or node.target.namespace != "aten":
+        if name not in OPERATORS or node.target.namespace not in ("aten", "sparkdl"):
             raise _UnsupportedCallError(str(node.target))
         args, dtype = _bind_arguments(node, name)
         encoded = self._encode(args, values)

@@ -66,7 +66,7 @@ class TorchLoss(torch.nn.Module):  # type: ignore[misc]
 
 
 def to_standard_loss(loss: Any) -> Any | None:
-    """Return a common `torch.nn` loss, also for its functional form, or None. Raise ConfigError unless it is a mean."""
+    """Return a common `torch.nn` loss, also for its functional form, or None. Raise ConfigError unless it reduces."""
     is_partial = isinstance(loss, functools.partial) and not loss.args
     function = loss.func if is_partial else loss
     if cls := next((cls for known, cls in CLASSES_BY_FUNCTION.items() if known is function), None):
@@ -75,9 +75,9 @@ def to_standard_loss(loss: Any) -> Any | None:
         except TypeError:  # only the function has this option
             return None
     is_from_torch = type(loss).__module__.startswith("torch.")
-    if is_from_torch and getattr(loss, "reduction", "mean") not in ("mean", "batchmean"):
+    if is_from_torch and getattr(loss, "reduction", "mean") not in ("mean", "batchmean", "sum"):
         raise ConfigError(
-            f"The loss must be a mean, because workers average their gradients; got {type(loss).__name__} with "
+            f"The loss must be a mean or a sum; got {type(loss).__name__} with "
             f'reduction="{loss.reduction}". Use reduction="mean" ("batchmean" for KLDivLoss), and data.weight for '
             "sample weights."
         )
@@ -86,6 +86,8 @@ def to_standard_loss(loss: Any) -> Any | None:
 
 def find_equal_loss(loss: Any) -> Loss | None:
     """Return the built-in loss that equals a standard loss on class indices or on targets of the outputs' shape."""
+    if getattr(loss, "reduction", None) == "sum":
+        return None
     if isinstance(loss, torch.nn.CrossEntropyLoss):
         weights = None if loss.weight is None else loss.weight.tolist()
         return SoftmaxCrossEntropy(loss.ignore_index, weights, loss.label_smoothing, _is_from_torch=True)
@@ -100,7 +102,7 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
     """Convert a PyTorch loss module or function, given the module's outputs for an example batch.
 
     Raises:
-        ConfigError: If the loss does not suit the outputs and the targets, or is not a mean over the rows.
+        ConfigError: If the loss does not suit the outputs and the targets, or does not reduce them.
     """
     tensors = list_tensors(outputs)
     if (standard := to_standard_loss(loss)) is None or targets.are_masks:
@@ -140,6 +142,7 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
         from_logits=has_classes or is_binary,
         comparable=has_classes or is_binary or (not has_indices and given in (shape, ())),
         ignore_index=standard.ignore_index if has_classes and has_indices else None,
+        is_sum=standard.reduction == "sum",
     )
 
 
@@ -182,7 +185,9 @@ def _import_token_loss(loss: Any, z: Any, targets: Targets) -> Loss:
 
     y = Argument("", (shape[axis or 0],), "int64" if has_classes else "float")
     link: Link = "last_softmax" if has_classes else _choose_link(loss)
-    return GraphLoss(_export(loss, compute, [z], y, targets), y.shape, link=link, comparable=False)
+    return GraphLoss(
+        _export(loss, compute, [z], y, targets), y.shape, link=link, comparable=False, is_sum=loss.reduction == "sum"
+    )
 
 
 def create_token_loss() -> Any:
@@ -253,7 +258,7 @@ def _compute_standard_terms(loss: Any, dtype: Any, has_indices: bool, zs: Sequen
     unreduced.reduction = "none"
     losses = unreduced(zs[0].to(dtype), y if has_indices else y.to(dtype))
     if not has_indices:
-        rows = _flatten_rows(losses).sum(1) if loss.reduction == "batchmean" else _flatten_rows(losses).mean(1)
+        rows = _flatten_rows(losses).mean(1) if loss.reduction == "mean" else _flatten_rows(losses).sum(1)
         return rows, torch.ones_like(rows)
     kept = y != loss.ignore_index
     weights = torch.ones(zs[0].shape[1]) if loss.weight is None else loss.weight
@@ -295,8 +300,9 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
                 "The loss must depend only on the outputs and the targets, but it uses trainable parameters. Compute "
                 "that term in forward and return it as another output, or use the optimizer's weight_decay."
             )
+        is_sum = getattr(function, "reduction", None) == "sum"
         if not value.ndim and not is_large:
-            reject_sum(lambda n: float(call([torch.cat([z] * n) for z in zs], torch.cat([y] * n))))
+            is_sum = is_summed(lambda n: float(call([torch.cat([z] * n) for z in zs], torch.cat([y] * n))))
 
     def compute(zs: Sequence[Any], y: Any) -> tuple[Any, Any]:
         losses = call(zs, y)
@@ -313,6 +319,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
         from_logits=has_classes or is_binary,
         comparable=has_classes or (is_fixed and len(shapes) == 1 and (given or (1,)) == (shapes[0] or (1,))),
         is_batch_mean=not value.ndim,
+        is_sum=is_sum,
     )
 
 
@@ -380,18 +387,14 @@ def check_reduction(loss: GraphLoss, z: Array, y: Array) -> None:
         total, weight, _ = loss(np.concatenate([z] * copies), np.concatenate([y] * copies), None)
         return total / (weight or 1)
 
-    reject_sum(compute_value)
+    if is_summed(compute_value):
+        raise ConfigError(
+            "This loss must be a mean over the rows, but it doubles when the batch is repeated. Divide the sum by the "
+            "batch size, as in z.shape[0]."
+        )
 
 
-def reject_sum(compute_value: Callable[[int], float]) -> None:
-    """Raise ConfigError if a loss is proportional to the number of copies of a batch. A contrastive one only grows."""
+def is_summed(compute_value: Callable[[int], float]) -> bool:
+    """Return whether a loss is proportional to the number of copies of a batch. A contrastive one only grows."""
     once = compute_value(1)
-    twice = compute_value(2)
-    if not once or not math.isclose(twice, 2 * once, rel_tol=SUM_TOLERANCE):
-        return
-    if not math.isclose(compute_value(4), 4 * once, rel_tol=SUM_TOLERANCE):
-        return
-    raise ConfigError(
-        f"The loss must be a mean over the rows, because workers average their gradients; it grew from {once:.4g} to "
-        f"{twice:.4g} when the batch was repeated. Divide the sum by the batch size, as in z.shape[0]."
-    )
+    return bool(once) and all(math.isclose(compute_value(n), n * once, rel_tol=SUM_TOLERANCE) for n in (2, 4))

@@ -49,7 +49,7 @@ class ImportedModule:
         original: The user's module. For a `LightningModule`, the graph is that of an adapter.
         unused: What the import leaves out of a `LightningModule`, or None if it is treated as a plain module.
         is_announced: Whether a warning has listed the parts in `unused`.
-        runs_step: Whether the graph is that of a `training_step`.
+        step: The `TrainingStep`, if the graph is that of a `training_step`.
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
         read_raw_rows: Returns the first rows (N, width) of the user's data if the fit rounds them, or else None.
@@ -65,7 +65,7 @@ class ImportedModule:
         self.original = getattr(imported.source.module, "lightning_module", imported.source.module)
         self.unused: list[str] | None = None
         self.is_announced = False
-        self.runs_step = self.original is not imported.source.module
+        self.step: Any = None
         self.copy = copy_module(self.original, omitted=trained)
         names = read_label_names(self.copy)
         self.label_names = names if imported.graph.outputs[0].shape[-1:] == (len(names),) else ()

@@ -87,7 +87,8 @@ class _Cutter:
     def _find_derived(self, known: set[str]) -> set[str]:
         """Add the steps that the loss can compute by itself from the known values. It must not draw anew."""
         for name, step in self._steps.items():
-            if not is_random(step) and all(REFERENCE + used in known for used in iter_references(step.args)):
+            needs_context = is_random(step) or step.operator == "step_value"
+            if not needs_context and all(REFERENCE + used in known for used in iter_references(step.args)):
                 known.add(name)
         return known
 

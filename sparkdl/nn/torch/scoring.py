@@ -20,7 +20,14 @@ from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class, reject_torchscript
 from sparkdl.nn.torch.comparing import NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
 from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate
-from sparkdl.nn.torch.lightning.predicting import Columns, build_adapter, count_rows, list_predict_steps
+from sparkdl.nn.torch.lightning.predicting import (
+    Columns,
+    build_adapter,
+    count_rows,
+    list_batch_hooks,
+    list_forward_calls,
+    list_predict_steps,
+)
 from sparkdl.nn.torch.lightning.trainer import create_view, mute_metrics, share_attributes
 from sparkdl.nn.torch.modules import ImportedModule
 from sparkdl.nn.torch.programs import State
@@ -46,14 +53,15 @@ def guess_input(module: Any) -> Argument | None:
 
 
 def follow_predict_step(module: Any, spec: Any) -> Any:
-    """Return a module whose `forward` calls a LightningModule's own `predict_step`, or else `module` itself."""
-    if not is_lightning_module(module) or "predict_step" not in list_overrides(module):
+    """Return a module whose `forward` calls a LightningModule's batch hooks and `predict_step`, or else `module`."""
+    has_step = "predict_step" in list_overrides(module)
+    if not is_lightning_module(module) or not (has_step or list_batch_hooks(module)):
         return module
     view = create_view(module)
     accepted: list[int] = []
 
     def predict(columns: Columns, labels: None) -> Any:
-        calls = list_predict_steps(view, columns)
+        calls = (list_predict_steps if has_step else list_forward_calls)(view, columns)
         errors: list[Exception] = []
         # A call that fails can still fix the batch size of an export, so an export repeats the last call that worked.
         for i in accepted[-1:] if accepted and torch.compiler.is_exporting() else range(len(calls)):

@@ -277,6 +277,7 @@ class _Comparison:
             ctx = Ctx(train=True, rng=self.rng, dx=False)
             z, trace = self.graph.forward(self.p, x, ctx)
             total, weight, dz = self._compute_loss(z, y)
+            weight = 1 if getattr(self.loss, "is_sum", False) else weight
             dz = (dz / (weight or 1)).astype(self.dtype, copy=False)
             g = {name: np.zeros(self.p[name].shape, self.dtype) for name in (*self.trained, *self.p.buffers)}
             if differentiates:

@@ -20,9 +20,15 @@ DIGITS = 12  # that a mean weight keeps, which hides the rounding of its sum
 
 
 class Divisor(NamedTuple):
-    """A function of a step's weight and rows. `row_weight` is the mean of all training rows, if they have weights."""
+    """A function of a step's weight and rows.
+
+    Attributes:
+        row_weight: The mean weight of all training rows, if they have weights.
+        minibatches: For a loss that sums over its minibatch, the number of minibatches that a step averages.
+    """
 
     row_weight: float | None = None
+    minibatches: int | None = None
 
     @classmethod
     def from_total(cls, weight: float, rows: int) -> Divisor:
@@ -30,6 +36,8 @@ class Divisor(NamedTuple):
         return cls(float(f"{weight / rows:.{DIGITS}g}") if 0 < weight < math.inf else None)
 
     def __call__(self, weight: float, rows: float) -> float:
+        if self.minibatches and rows:
+            return self.minibatches
         return weight if self.row_weight is None else rows * self.row_weight
 
 

@@ -139,10 +139,12 @@ class _SampleRows(BatchHook):
 
 
 class _CountRows(BatchHook):
-    """Tells each forward pass the number of rows in the whole step."""
+    """Tells each forward pass the number of rows in the whole step, and the step's values."""
 
     def __init__(self, fit_spec: FitSpec) -> None:
         self._fit_spec = fit_spec
 
     def extend_context(self, ctx: Ctx, epoch: int, step: int, working: EmbeddingWorkingSet | None) -> Ctx:
-        return ctx._replace(step_rows=self._fit_spec.count_rows_in_step(step))
+        table = self._fit_spec.step_values
+        values = None if table is None else table[min(epoch, len(table) - 1), min(step, table.shape[1] - 1)]
+        return ctx._replace(step_rows=self._fit_spec.count_rows_in_step(step), step_values=values)

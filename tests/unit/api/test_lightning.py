@@ -309,7 +309,7 @@ def test_assertions_and_statements_after_the_loss_are_skipped(caplog):
     assert "after the loss" in warning
 
 
-def test_step_does_not_stop_before_a_term_that_only_training_adds(caplog):
+def test_step_does_not_stop_before_a_term_that_only_training_adds():
     def step(self, batch):
         loss = F.l1_loss(self(batch[0]), batch[1])
         if self.training and loss > 0:
@@ -317,8 +317,8 @@ def test_step_does_not_stop_before_a_term_that_only_training_adds(caplog):
         return loss
 
     module = derive(Regressor, training_step=step)()
-    fit(module, "amount", spec=sparkdl.DataSpec(["x"], "amount", task="regression"))
-    assert "default loss" in list_warnings(caplog)[0]
+    with pytest.raises(ConfigError, match="control flow"):
+        fit(module, "amount", spec=sparkdl.DataSpec(["x"], "amount", task="regression"))
 
 
 def test_from_pretrained_scores_with_predict_step():
@@ -364,57 +364,100 @@ def test_plateau_follows_the_metric_that_the_module_logs(caplog):
     assert list_warnings(caplog) == []
 
 
-def test_one_warning_names_all_that_is_not_used(caplog):
-    def step(self, batch):
-        return F.l1_loss(self(batch[0] / 2), batch[1]) / (1 + self.current_epoch)
-
-    hooks = dict.fromkeys(("validation_step", "on_train_epoch_end", "train_dataloader"), lambda self: None)
-    pair = lambda self: [torch.optim.SGD(part.parameters(), 0.1) for part in (self.a, self.b)]  # noqa: E731
-    fit(derive(Regressor, training_step=step, configure_optimizers=pair, **hooks)(), "amount")
+def test_one_warning_names_the_hooks_that_leave_the_training_unchanged(caplog):
+    hooks = dict.fromkeys(("validation_step", "on_train_epoch_end", "train_dataloader"), lambda self: self.log("a", 1))
+    fit(derive(Regressor, **hooks)(), "amount")
     (warning,) = list_warnings(caplog)
-    assert all(part in warning for part in (*hooks, "current_epoch", "does to the features", "returns 2"))
+    assert all(hook in warning for hook in hooks)
+
+
+def monitor(key):
+    def configure(self):
+        optimizer = Regressor.configure_optimizers(self)
+        return {"optimizer": optimizer, "lr_scheduler": schedulers.ReduceLROnPlateau(optimizer), "monitor": key}
+
+    return {"configure_optimizers": configure}
+
+
+@pytest.mark.parametrize(
+    ("members", "cause", "remedy"),
+    [
+        (
+            {"configure_optimizers": lambda self: torch.optim.RAdam(self.parameters())},
+            r"RAdam.*optimizer=",
+            {"optimizer": sparkdl.optim.Adam()},
+        ),
+        (monitor("val_bleu"), r"val_bleu.*schedule=", {"schedule": "constant"}),
+        (monitor("val_loss"), "needs validation rows", {"valid": ROWS}),
+    ],
+    ids=["optimizer", "metric", "validation"],
+)
+def test_optimization_that_cannot_be_followed_is_refused(members, cause, remedy):
+    module = derive(Regressor, **members)()
+    with pytest.raises(ConfigError, match=cause):
+        fit(module, "amount", **({"valid": ROWS} if "schedule" in remedy else {}))
+    assert fit(module, "amount", **remedy).updates == 2
+
+
+def test_hook_that_changes_the_training_is_refused():
+    module = derive(Regressor, on_train_epoch_start=lambda self: self.a.requires_grad_(self.current_epoch > 0))()
+    with pytest.raises(ConfigError, match=r"module\.on_train_epoch_start = None"):
+        fit(module, "amount")
+    module.on_train_epoch_start = None
+    assert_trained_alike(fit(module, "amount"), module, lambda: F.l1_loss(module(X)[:, 0], AMOUNT))
+
+
+@pytest.mark.parametrize("loss", [None, nn.MSELoss(reduction="sum"), lambda z, y: ((z - y) ** 2).sum()])
+def test_sum_with_an_annealed_factor_does_not_depend_on_the_workers(loss):
+    def step(self, batch):
+        return F.mse_loss(self(batch[0]), batch[1], reduction="sum") / (1 + self.current_epoch)
+
+    module = derive(Regressor, training_step=step)()
+    model = fit(module, "amount", workers=2, lr=0.01, loss=loss)
+    for epoch in range(2):
+        module.zero_grad()
+        (F.mse_loss(module(X)[:, 0], AMOUNT, reduction="sum") / (1 + epoch * (loss is None))).backward()
+        torch.optim.SGD(module.parameters(), 0.01).step()
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=2e-5)
 
 
 @pytest.mark.parametrize(
     ("members", "cause"),
     [
         ({"automatic_optimization": False}, "manual optimization"),
-        ({"training_step": lambda self, b: F.mse_loss(self(b[0]), b[1], reduction="sum")}, "mean over the rows"),
+        ({"training_step": lambda self, b: F.l1_loss(self(b[0] / 2), b[1])}, "Define predict_step"),
         ({"training_step": lambda self, b: self(b[0]).mean() * np.random.rand()}, "random numbers"),  # noqa: NPY002
         ({"training_step": lambda self, b: self(b[0]).mean() if b[1].sum() > 0 else None}, "control flow"),
         ({"training_step": lambda self, b: b["image"]}, "raised"),
         ({"training_step": lambda self, b: F.nll_loss(self(b[0]), b[1] - 1)}, "out of bounds"),
     ],
-    ids=["manual", "sum", "numpy", "branch", "key", "labels from 1"],
+    ids=["manual", "scaled", "numpy", "branch", "key", "labels from 1"],
 )
-def test_step_that_cannot_be_imported_gives_way_to_the_default_loss(members, cause, caplog):
+def test_step_that_cannot_be_imported_is_refused_unless_a_loss_replaces_it(members, cause):
     module = derive(Regressor, **members)()
-    model = fit(
-        module, "amount", spec=sparkdl.DataSpec(["x"], "amount", task="regression"), optimizer=sparkdl.optim.SGD(0.1)
-    )
+    options = {"spec": sparkdl.DataSpec(["x"], "amount", task="regression"), "optimizer": sparkdl.optim.SGD(0.1)}
+    with pytest.raises(ConfigError, match=cause):
+        fit(module, "amount", **options)
+    model = fit(module, "amount", loss="mse", **options)
     assert_trained_alike(model, module, lambda: F.mse_loss(module(X)[:, 0], AMOUNT))
-    (warning,) = list_warnings(caplog)
-    assert "training_step" in warning
-    assert cause in warning
 
 
-def test_step_that_fails_its_verification_gives_way_and_resumes(caplog, tmp_path):
+def test_step_that_fails_its_verification_is_refused():
     def step(self, batch):
         scores = self(batch[0]) * (1 if torch.compiler.is_exporting() else 2)
         return F.cross_entropy(scores, batch[1], label_smoothing=0.2)
 
-    module = derive(Regressor, training_step=step)(3)
-    fit(module, "y", epochs=1, checkpoints=tmp_path)
-    assert any("training_step" in warning and "as it does in PyTorch" in warning for warning in list_warnings(caplog))
-    assert_trained_alike(fit(module, "y", checkpoints=tmp_path), module, lambda: F.cross_entropy(module(X), Y))
+    with pytest.raises(ConfigError, match="as it does in PyTorch"):
+        fit(derive(Regressor, training_step=step)(3), "y")
 
 
-def test_sample_weights_rule_out_the_step(caplog):
+def test_sample_weights_need_a_loss():
     spec = sparkdl.DataSpec(["x"], "amount", task="regression", weight="y")
     module = Regressor()
-    model = fit(module, None, spec=spec)
+    with pytest.raises(ConfigError, match=r"data\.weight"):
+        fit(module, None, spec=spec)
+    model = fit(module, None, spec=spec, loss="mse")
     assert_trained_alike(model, module, lambda: (Y * (module(X)[:, 0] - AMOUNT) ** 2).sum() / Y.sum())
-    assert "data.weight" in list_warnings(caplog)[0]
 
 
 def test_masks_of_whole_floats_stay_a_segmentation():

@@ -92,9 +92,7 @@ def test_value_and_gradient_after_a_round_trip(name):
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
-        (tnn.MSELoss(reduction="sum"), 'reduction="sum"'),
         (partial(F.l1_loss, reduction="none"), 'reduction="none"'),
-        (lambda z, y: F.mse_loss(z, y, reduction="sum"), "Divide the sum"),
         (lambda z, y: F.mse_loss(z, y) + tnn.Parameter(torch.ones(())), "trainable parameters"),
         (tnn.NLLLoss(), r"outputs of shape \(3,\) per row with labels of shape \(3,\)"),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import pickle
 
@@ -208,15 +209,16 @@ def test_a_new_adagrad_has_no_state_to_lose(caplog):
 
 
 @pytest.mark.parametrize(
-    ("create", "warns"),
+    ("create", "is_doubtful"),
     [(lambda o: lrs.ExponentialLR(o, 0.95), True), (lambda o: lrs.CosineAnnealingLR(o, 300), False)],
 )
-def test_a_rate_that_vanishes_early_gets_the_warning_about_intervals(create, warns, caplog):
+def test_a_rate_that_vanishes_early_needs_an_interval(create, is_doubtful):
     net = build_net()
     optimizer = SGD(net.parameters(), 0.01)
     training = TRAINING | {"epochs": 5, "batch_size": 1}
-    fit(net, pd.concat([ROWS] * 5), optimizer=optimizer, schedule=create(optimizer), training=training)
-    assert ("a thousandfold after 135 of 300" in caplog.text) == ("counts epochs" in caplog.text) == warns
+    refusal = pytest.raises(ConfigError, match="a thousandfold after 135 of 300")
+    with refusal if is_doubtful else contextlib.nullcontext():
+        fit(net, pd.concat([ROWS] * 5), optimizer=optimizer, schedule=create(optimizer), training=training)
 
 
 class Lookalike(SGD):
@@ -275,11 +277,15 @@ def test_state_hooks_and_doubtful_schedulers_are_reported(caplog):
     net = build_net()
     optimizer = adamw(net)
     train_with_torch(net, optimizer)
-    optimizer.register_step_post_hook(lambda *_: None)
-    fit(net, schedule=lrs.CosineAnnealingLR(optimizer, EPOCHS))
-    fit(net, optimizer=optimizer)
-    for message in ("state from earlier steps", "step hooks", '"interval": "epoch"', "does not follow"):
-        assert message in caplog.text
+    with pytest.raises(ConfigError, match='"interval": "epoch"'):
+        fit(net, schedule=lrs.CosineAnnealingLR(optimizer, EPOCHS))
+    assert "state from earlier steps" in caplog.text
+    with pytest.raises(ConfigError, match="has a scheduler"):
+        fit(net, optimizer=optimizer)
+    hooked = adamw(net)
+    hooked.register_step_post_hook(lambda *_: None)
+    with pytest.raises(ConfigError, match="step hooks"):
+        fit(net, optimizer=hooked)
 
 
 def build_normalized(outputs=1):

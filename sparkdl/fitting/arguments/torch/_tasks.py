@@ -66,11 +66,15 @@ def describe_step_loss(
     """
     shape = imported.graph.outputs[0].shape
     is_alike = math.prod(shape) == math.prod(loss.target_shape) and not loss.pads_targets
+    if imported.final_activation == "softmax" and math.prod(shape) == 1:
+        raise ConfigError(f"Its {step.predictor} returns the probability of one class. Return those of all classes.")
     if spec.label is None and (scales_arrays(spec) or spec.image != "none"):
         if is_alike and step.predictor == "forward" and spec.image == "none":
             raise ConfigError("Its reconstructions would be in scaled units. Scale the features inside the module.")
         is_alike = False
-    described: Loss = replace(loss, comparable=is_alike and (step.reads_labels or spec.label is None))
+    described: Loss = replace(
+        loss, is_sum=step.is_sum, comparable=is_alike and (step.reads_labels or spec.label is None)
+    )
     is_regression = is_alike and settings.loss is REGRESSION.default_loss
     is_needed = needs_probabilities(spec, labels, settings.metrics)
     if labels[0].is_mask or (step.reads_labels and not is_regression):

@@ -1,12 +1,17 @@
-"""Import of a `LightningModule`'s optimizer and scheduler, and the warning about its parts that a fit ignores."""
+"""Import of a `LightningModule`'s optimizer and scheduler, and the check of its hooks."""
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping
+import warnings
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
+
+import numpy as np
 
 from sparkdl._base.sources import SettingSource
 from sparkdl.config import apply_overrides
@@ -15,9 +20,10 @@ from sparkdl.fitting.arguments.settings import FitSettings
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
 from sparkdl.fitting.arguments.torch.schedulers import (
     DeferredSchedule,
+    build_schedule,
     convert_scheduler,
     is_torch_scheduler,
-    record_schedule,
+    read_group,
 )
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import ConstantRate, Schedule
@@ -31,85 +37,114 @@ log = logging.getLogger(__name__)
 
 CONFIGURED = SettingSource("configure_optimizers of the module", __name__)
 HOOKS = re.compile(
-    r"on_\w+|(validation|test|optimizer|lr_scheduler)_step|\w+_(step_end|epoch_end|dataloader)|optimizer_zero_grad"
-    r"|configure_(callbacks|gradient_clipping|model)|setup|teardown|prepare_data|backward|transfer_batch_to_device"
+    r"on_(?!\w+_batch_transfer)\w+|(validation|test)_step|\w+_(step_end|epoch_end|dataloader)"
+    r"|configure_(callbacks|model)|setup|teardown|prepare_data"
 )
+VALIDATION = re.compile(r"val\w*|eval\w*|dev")
 METRIC_NAMES = {"acc": "accuracy", "iou": "mean_iou", "miou": "mean_iou", "jaccard": "mean_iou", "auroc": "auc"}
 
 
 def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -> tuple[FitSettings, list[str]]:
     """Add the optimizer and scheduler from a `LightningModule`'s `configure_optimizers` to the fit's settings.
 
-    Warn once about the hooks and other parts of the module that the fit ignores.
+    Warn once about the parts of the module that the fit leaves out, which do not affect its training.
 
     Returns:
         The settings, and patterns of the parameters that the module's optimizer leaves out.
+
+    Raises:
+        ConfigError: If the fit cannot follow a hook, the optimizer or the scheduler.
     """
     if imported is None or imported.unused is None or not is_lightning_module(module := imported.original):
         return settings, []
-    methods = list_overrides(module)
+    from sparkdl.nn.torch.lightning.hooks import changes_training
+
+    name = type(module).__name__
+    methods = [method for method in list_overrides(module) if getattr(module, method, None) is not None]
+    if hook := next((method for method in methods if changes_training(module, method)), None):
+        raise ConfigError(
+            f"The hook {hook} of {name} changes the training, but a fit cannot run it. To train without it, set "
+            f"module.{hook} = None. The arguments freeze, schedule and training.clip_norm replace common hooks."
+        )
     unused = [*filter(HOOKS.fullmatch, methods), *imported.unused]
     frozen: list[str] = []
-    if "configure_optimizers" in methods and (isinstance(settings.optimizer, Mapping | None) or not settings.schedule):
-        try:
-            settings, frozen = _follow_optimizer(module, settings, strategy, unused)
-        except Exception as error:  # the user's code may raise anything
-            unused.append(f"configure_optimizers ({error})")
+    if "configure_optimizers" in methods and get_traits(strategy).is_full_batch:
+        unused.append(f"configure_optimizers ({type(strategy).__name__} takes no optimizer)")
+    elif "configure_optimizers" in methods and not isinstance(settings.optimizer, Mapping | None):
+        with suppress(ConfigError), _configure(module, "optimizer") as (view, _, schedulers):
+            if (schedulers or _has_own_step(view)) and not settings.schedule:
+                unused.append("its scheduler (it belongs to the optimizer that the argument of fit replaces)")
+    elif "configure_optimizers" in methods:
+        settings, frozen = _follow_optimizer(imported, settings, strategy)
     if unused and not imported.is_announced:
         imported.is_announced = True
-        log.warning("%s trains without:\n- %s", type(module).__name__, "\n- ".join(unused))
+        log.warning("%s trains without:\n- %s", name, "\n- ".join(unused))
     return settings, frozen
 
 
-def _configure(module: Any, *length: int) -> tuple[Any, list[dict[str, Any]]]:
-    """Call `configure_optimizers`, and return the optimizer and a dict of options for each scheduler.
+def add_step_values(imported: Any, fit_spec: FitSpec) -> FitSpec:
+    """Return `fit_spec` with the numbers that a `training_step` computes from `current_epoch` and `global_step`."""
+    if imported is None or imported.step is None:
+        return fit_spec
+    training = fit_spec.training
+    values = imported.step.list_step_values(training.epochs, fit_spec.steps_per_epoch, training.accumulate)
+    return replace(fit_spec, step_values=values)
 
-    `length` optionally gives the number of epochs and of updates per epoch that the module's trainer reports.
+
+@contextmanager
+def _configure(module: Any, argument: str, *length: int) -> Iterator[tuple[Any, Any, list[dict[str, Any]]]]:
+    """Call `configure_optimizers`. Yield the module's proxy, the optimizer and a dict of options for each scheduler.
+
+    `length` optionally gives the number of epochs and of updates per epoch that the module's trainer reports. Any error
+    becomes a ConfigError that names the `argument` of `fit` that avoids it.
     """
     from sparkdl.nn.torch.isolation import isolate
-    from sparkdl.nn.torch.lightning.trainer import create_view
+    from sparkdl.nn.torch.lightning.trainer import Counters, create_view
 
-    with isolate(module):
-        result = create_view(module, *length).configure_optimizers()
-    entries = _to_list(result)
-    if len(entries) == 2 and isinstance(entries[0], list | tuple):
-        entries = [{"optimizer": optimizer, "lr_scheduler": entries[1]} for optimizer in entries[0]]
-    if len(entries) != 1:
-        raise ConfigError(f"a fit has one optimizer, but it returns {len(entries)}")
-    entry = entries[0] if isinstance(entries[0], Mapping) else {"optimizer": entries[0]}
-    defaults = {"interval": "epoch", "frequency": 1, "monitor": entry.get("monitor")}
-    schedulers = (x if isinstance(x, Mapping) else {"scheduler": x} for x in _to_list(entry.get("lr_scheduler")))
-    return entry["optimizer"], [defaults | dict(options) for options in schedulers]
+    view = create_view(module)
+    view.trainer.counters = Counters(0, 0, 0, *length)
+    try:
+        with isolate(module):
+            entries = _to_list(view.configure_optimizers())
+            if len(entries) == 2 and isinstance(entries[0], list | tuple):
+                entries = [{"optimizer": optimizer, "lr_scheduler": entries[1]} for optimizer in entries[0]]
+            if len(entries) != 1:
+                raise ConfigError(f"A fit has one optimizer, but configure_optimizers returns {len(entries)}")
+            entry = entries[0] if isinstance(entries[0], Mapping) else {"optimizer": entries[0]}
+            defaults = {"interval": "epoch", "frequency": 1, "monitor": entry.get("monitor")}
+            given = (x if isinstance(x, Mapping) else {"scheduler": x} for x in _to_list(entry.get("lr_scheduler")))
+            yield view, entry["optimizer"], [defaults | dict(options) for options in given]
+    except Exception as error:  # the user's code may raise anything
+        example = "sparkdl.optim.Adam()" if argument == "optimizer" else '"constant"'
+        raise ConfigError(
+            f"The {argument} of {type(module).__name__} cannot be followed. {str(error).rstrip('.')}. To replace it, "
+            f"pass your own, as in {argument}={example}."
+        ) from error
 
 
 def _to_list(value: Any) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple) else [value]
 
 
-def _follow_optimizer(
-    module: Any, settings: FitSettings, strategy: Strategy, unused: list[str]
-) -> tuple[FitSettings, list[str]]:
-    """Add the module's optimizer and scheduler to settings that lack them. List the ignored parts in `unused`."""
-    if not getattr(module, "automatic_optimization", True):
-        raise ConfigError("the module uses manual optimization")
-    if get_traits(strategy).is_full_batch:
-        raise ConfigError(f"{type(strategy).__name__} takes no optimizer")
-    source, schedulers = _configure(module)
-    if not isinstance(settings.optimizer, Mapping | None):
-        if schedulers and not settings.schedule:
-            unused.append("its scheduler (it belongs to the optimizer that the argument of fit replaces)")
-        return settings, []
-    for group in source.param_groups:  # `lr` then means the peak of a one-cycle schedule, and not its start
-        group["lr"] = float(group.get("max_lr", group.pop("initial_lr", group["lr"])))
-    converted = convert_torch_optimization(module, {"optimizer": source, "training": settings.training})
-    optimizer = _override(converted["optimizer"], dict(settings.optimizer or {}))
+def _has_own_step(module: Any) -> bool:
+    return "optimizer_step" in list_overrides(module) and module.optimizer_step is not None
+
+
+def _follow_optimizer(imported: Any, settings: FitSettings, strategy: Strategy) -> tuple[FitSettings, list[str]]:
+    """Add the module's optimizer to the settings, and its scheduler unless they have a schedule."""
+    module = imported.original
+    with _configure(module, "optimizer") as (_, source, schedulers):
+        if not getattr(module, "automatic_optimization", True):
+            raise ConfigError("The module uses manual optimization")
+        for group in source.param_groups:  # `lr` then means the peak of a one-cycle schedule, and not its start
+            start = group.pop("initial_lr", group["lr"])
+            group["lr"] = float(group.get("max_lr", start))
+        converted = convert_torch_optimization(module, {"optimizer": source, "training": settings.training})
+    optimizer = _override(converted["optimizer"], dict(cast(Any, settings.optimizer) or {}))
     check_compatibility(strategy, converted["training"], optimizer=optimizer)
     settings = replace(settings, optimizer=optimizer, training=converted["training"])
-    if schedulers and not settings.schedule:
-        try:
-            settings = replace(settings, schedule=_defer_scheduler(module, converted["optimizer"].lr, unused))
-        except ConfigError as error:
-            unused.append(f"its scheduler ({error})")
+    if (schedulers or _has_own_step(module)) and not settings.schedule:
+        settings = replace(settings, schedule=_defer_scheduler(imported, converted["optimizer"].lr))
     return settings, converted["freeze"]
 
 
@@ -124,40 +159,86 @@ def _override(optimizer: Any, keys: dict[str, Any]) -> Any:
     return apply_overrides("optimizer", optimizer, keys)
 
 
-def _defer_scheduler(module: Any, base_lr: float, unused: list[str]) -> Schedule:
+def _defer_scheduler(imported: Any, base_lr: float) -> Schedule:
     """Return a schedule that calls `configure_optimizers` again when the length of the fit is known."""
+    module = imported.original
 
-    def convert(*length: int) -> tuple[Any, dict[str, Any]]:
-        options, *others = _configure(module, *length)[1]
-        if others or not is_torch_scheduler(options):
-            raise ConfigError("a fit takes one LRScheduler, such as a SequentialLR or a ChainedScheduler")
-        is_plateau = type(options["scheduler"]).__name__ == "ReduceLROnPlateau"
-        keys = ("scheduler", "monitor" if is_plateau else "interval")
-        return convert_scheduler({key: options[key] for key in keys}, base_lr), options
+    def convert(schedulers: list[dict[str, Any]]) -> Schedule:
+        if not any(type(options["scheduler"]).__name__ == "ReduceLROnPlateau" for options in schedulers):
+            if not schedulers or not is_torch_scheduler(schedulers[0]):
+                return ConstantRate()
+            return convert_scheduler({key: schedulers[0][key] for key in ("scheduler", "interval")}, base_lr)
+        options, *others = schedulers
+        if others or _has_own_step(module) or (options["interval"], options["frequency"]) != ("epoch", 1):
+            raise ConfigError(
+                'ReduceLROnPlateau must set the rate alone, with the interval "epoch" and the frequency 1'
+            )
+        return convert_scheduler({key: options[key] for key in ("scheduler", "monitor")}, base_lr)
 
     def record(fit_spec: FitSpec) -> Schedule:
-        try:
-            schedule, options = convert(fit_spec.training.epochs, fit_spec.steps_per_epoch)
-            if isinstance(schedule, GroupPlateau):
-                return _find_monitored_metric(schedule, fit_spec)
-            return record_schedule(replace(fit_spec, schedule=schedule), options["frequency"]).schedule
-        except Exception as error:  # the user's code may raise anything
-            log.warning("%s trains without its scheduler: %s", type(module).__name__, error)
-            return ConstantRate()
+        with _configure(module, "schedule", fit_spec.training.epochs, fit_spec.steps_per_epoch) as configured:
+            if isinstance(schedule := convert(configured[2]), GroupPlateau):
+                return _find_monitored_metric(schedule, fit_spec, imported.step.logged if imported.step else {})
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # PyTorch warns that the optimizer has not stepped
+                table = _run_loop(*configured, fit_spec)
+            if all((values == values[:, :1]).all() for values in table.values()):
+                return build_schedule("It", {key: values[:, 0] for key, values in table.items()}, "epoch", base_lr)
+            return build_schedule("It", {key: np.concatenate(values) for key, values in table.items()}, "step", base_lr)
 
-    assumed, options = convert()
-    if isinstance(assumed, GroupPlateau) and (options["interval"], options["frequency"]) != ("epoch", 1):
-        unused.append("the interval and the frequency of ReduceLROnPlateau (it steps after each validation)")
-    return DeferredSchedule(assumed, options["frequency"], record)
+    with _configure(module, "schedule") as (_, _, schedulers):
+        return DeferredSchedule(convert(schedulers), schedulers[0]["frequency"] if schedulers else 1, record)
 
 
-def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec) -> GroupPlateau:
-    """Return `schedule` with its monitored name, such as "val/acc", mapped to the fit's name for the metric."""
-    words = [METRIC_NAMES.get(word, word) for word in re.split(r"[\W_]+", schedule.monitor.lower())]
-    name = next((name for name in fit_spec.metrics.names if name in words or schedule.monitor.endswith(name)), None)
-    needs_validation = any(word.startswith("val") for word in words)
-    prefix = "val_" if needs_validation and fit_spec.info.valid_rows else ""
-    if name is None or needs_validation != bool(prefix):
-        found = prefix + (name or "loss")
-        log.warning("the fit has no metric %r, so ReduceLROnPlateau monitors %r", schedule.monitor, found)
-    return replace(schedule, monitor=prefix + (name or "loss"), mode=schedule.mode if name else "min")
+def _run_loop(view: Any, optimizer: Any, schedulers: list[dict[str, Any]], fit_spec: FitSpec) -> dict[str, Any]:
+    """Run Lightning's loop without data. Return each option's values (epochs, updates, groups) at the updates."""
+    columns: dict[str, list[float]] = defaultdict(list)
+
+    def record(*_: Any, **__: Any) -> None:
+        for group in optimizer.param_groups:
+            for name, value in read_group(group).items():
+                columns[name].append(value)
+
+    optimizer.step = record
+    trainer = view.trainer
+    trainer.optimizers = [optimizer]
+    view.optimizers.return_value = optimizer
+    view.lr_schedulers.return_value = schedulers[0]["scheduler"] if schedulers else None
+    shape = fit_spec.training.epochs, fit_spec.steps_per_epoch
+    accumulate = fit_spec.training.accumulate
+    has_own_step = _has_own_step(view)
+    for count, (epoch, step) in enumerate(np.ndindex(shape), 1):
+        batches = min((step + 1) * accumulate, fit_spec.batch_plan.steps)
+        trainer.counters = trainer.counters._replace(current_epoch=epoch, batch_idx=batches - 1)
+        if has_own_step:
+            view.optimizer_step(epoch, batches - 1, optimizer, lambda: None)
+        else:
+            record()
+        if len(columns["lr"]) != count * len(optimizer.param_groups):
+            raise ConfigError("optimizer_step must call optimizer.step once")
+        trainer.counters = trainer.counters._replace(global_step=count)
+        for interval, position in [("step", batches), ("epoch", epoch + 1)][: 1 + (step + 1 == shape[1])]:
+            for options in schedulers if count < shape[0] * shape[1] else ():
+                if options["interval"] == interval and position % options["frequency"] == 0:
+                    view.lr_scheduler_step(options["scheduler"], None)
+    return {name: np.reshape(values, (*shape, -1)) for name, values in columns.items()}
+
+
+def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec, logged: Mapping[str, Any]) -> GroupPlateau:
+    """Return `schedule` with its monitored key, such as "val/acc", mapped to the fit's name for the metric.
+
+    `logged` is that of the `TrainingStep`. The words of the key decide what it leaves open.
+    """
+    key = schedule.monitor
+    words = [METRIC_NAMES.get(word, word) for word in re.split(r"[\W_]+", key.lower())]
+    is_validation, is_loss = logged.get(key.removesuffix("_epoch"), (any(map(VALIDATION.fullmatch, words)), None))
+    names = [name for name in fit_spec.metrics.names if name != "loss" or is_loss is None]
+    name = "loss" if is_loss else next((name for name in names if name in words or key.endswith(name)), None)
+    if name is None:
+        raise ConfigError(
+            f"ReduceLROnPlateau must monitor the loss of training_step or a metric of the fit; got {key!r}. Add it to "
+            "the metrics"
+        )
+    if is_validation and not fit_spec.info.valid_rows:
+        raise ConfigError(f'ReduceLROnPlateau needs validation rows for {key!r}. Pass spec={{"valid_fraction": 0.1}}')
+    return replace(schedule, monitor="val_" * is_validation + name)

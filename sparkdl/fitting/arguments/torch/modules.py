@@ -78,14 +78,11 @@ def import_network_and_loss(
     classes: Sequence[Label] | None,
     *,
     is_plain: bool = False,
-    step_failure: Exception | None = None,
 ) -> Adapted:
     """Convert a PyTorch module to an operator graph, and a PyTorch loss or a loss function to a `Loss`.
 
     With `is_plain`, which a resumed run may need, a `LightningModule` is imported as a
     plain module, and the model's predictions depend only on the loss function, not on the labels or metrics.
-    `step_failure` is the error from an earlier attempt to import the module's `training_step`. If it is given,
-    `training_step` is not used.
 
     Raises:
         ConfigError: If the network, the loss and the columns do not suit each other.
@@ -100,7 +97,7 @@ def import_network_and_loss(
         _reject_module_options(spec, graph)
         settings = replace(settings, loss=resolve_mask_loss(spec, settings.loss))
     if is_lightning_module(module) and not is_plain:
-        return _adapt_to_lightning(data, Adapted(spec, settings, classes), module, step_failure)
+        return _adapt_to_lightning(data, Adapted(spec, settings, classes), module)
     if module is not None or graph is not None:
         return _adapt_to_graph(data, Adapted(spec, settings, classes), module, graph, keeps_task=not is_plain)
     if is_foreign_loss(settings.loss):
@@ -116,32 +113,33 @@ def import_network_and_loss(
     return Adapted(spec, settings, classes)
 
 
-def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any, failure: Exception | None) -> Adapted:
-    """Import a `LightningModule` with its `training_step` as the loss.
+def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any) -> Adapted:
+    """Import a `LightningModule` with its `training_step` as the loss, or only `forward` if the user passes a loss."""
+    from sparkdl.nn.torch.lightning.predicting import list_batch_hooks
 
-    If the user has passed a loss, or `training_step` cannot be imported, import only `forward`.
-    """
     spec, settings = arguments[:2]
     methods = list_overrides(module)
-    unused = ["predict_step"] if "predict_step" in methods else []
+    name = type(module).__name__
     is_default = settings.loss is choose_task(spec, None).default_loss or is_fallback_loss(settings.loss)
-    if "training_step" in methods and (settings.loss is None or is_default) and failure is None:
+    if "training_step" in methods and (settings.loss is None or is_default):
         try:
             return _adapt_to_step(data, arguments, module)
-        except ValueError as error:
-            failure = error
-    name = type(module).__name__
-    if failure is None and "forward" not in methods:
-        raise ConfigError(f"A loss takes the outputs of forward, but {name} lacks it. Define forward, or pass no loss.")
-    try:
-        adapted = _adapt_to_graph(data, arguments, module, None)
-    except ValueError as error:
-        if failure is None or isinstance(error, DataError) or str(error) == str(failure):
+        except DataError:
             raise
-        raise ConfigError(f"The training_step of {name} cannot be imported. {failure} {BATCH_RULE}") from failure
-    if failure is not None:
-        unused.append(f"its training_step. Instead, forward is trained with the default loss. {failure} {BATCH_RULE}")
-    adapted.module.unused = unused
+        except ValueError as error:
+            raise ConfigError(
+                f"The training_step of {name} cannot be imported. {error}\n{BATCH_RULE} To train forward with another "
+                'loss instead, pass that loss, as in loss="mse".'
+            ) from error
+    if "forward" not in methods:
+        raise ConfigError(f"A loss takes the outputs of forward, but {name} lacks it. Define forward, or pass no loss.")
+    if skipped := [*list_batch_hooks(module), *{"predict_step"}.intersection(methods)]:
+        raise ConfigError(
+            f"With a loss, {name} trains and predicts with forward alone, which would skip {skipped[0]}. Move that "
+            "method's work to forward, or compute the loss in training_step and pass none."
+        )
+    adapted = _adapt_to_graph(data, arguments, module, None)
+    adapted.module.unused = []
     return adapted
 
 
@@ -152,7 +150,7 @@ def _adapt_to_step(data: Any, arguments: Adapted, module: Any) -> Adapted:
     if not getattr(module, "automatic_optimization", True):
         raise ConfigError("It uses manual optimization.")
     if arguments.spec.weight is not None:
-        raise ConfigError("It returns a mean, to which data.weight cannot apply. Pass a loss to fit.")
+        raise ConfigError("It returns one number, to which data.weight cannot apply.")
     for stops_at_loss in (False, True):
         step = TrainingStep(module, arguments.spec, stops_at_loss)
         try:
@@ -165,6 +163,7 @@ def _adapt_to_step(data: Any, arguments: Adapted, module: Any) -> Adapted:
         else:
             break
     adapted.module.unused = step.unused
+    adapted.module.step = step
     return adapted
 
 

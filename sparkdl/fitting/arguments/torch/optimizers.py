@@ -87,7 +87,7 @@ def convert_torch_optimization(net: Any, arguments: Mapping[str, Any]) -> dict[s
     names = _name_groups(source, net)
     rules = [_convert_group(source, group) for group in source.param_groups]
     optimizer = _combine_groups(names, rules, _read_base_rates(source, is_scheduled=scheduler is not None))
-    _warn_of_lost_state(source)
+    _check_state(source)
     if scheduler is not None:
         schedule = convert_scheduler(schedule, optimizer.lr)
     training = convert_argument_to_config(Training, arguments.get("training"), "training") or Training()
@@ -166,7 +166,10 @@ def _read_base_rates(optimizer: Any, is_scheduled: bool) -> list[float]:
     if not any(rates):
         raise ConfigError(f"{kind} needs lr > 0; got 0. If a scheduler set it, pass schedule=scheduler.")
     if any("initial_lr" in group for group in groups):
-        log.warning("%s has a scheduler, which the fit does not follow. Pass it as schedule=scheduler", kind)
+        raise ConfigError(
+            f"{kind} has a scheduler, which has set its rate to that of one step. Pass schedule=scheduler, or an "
+            "optimizer without a scheduler."
+        )
     return rates
 
 
@@ -180,7 +183,7 @@ def _combine_groups(
     return GroupedOptimizer(lr, tuple(map(Group, names, rules, [rate / lr for rate in rates])))
 
 
-def _warn_of_lost_state(optimizer: Any) -> None:
+def _check_state(optimizer: Any) -> None:
     kind = type(optimizer).__name__
     if any(state and float(state.get("step", 1)) for state in optimizer.state.values()):  # Adagrad starts with zeros
         log.warning(
@@ -189,4 +192,6 @@ def _warn_of_lost_state(optimizer: Any) -> None:
             kind,
         )
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
-        log.warning("%s has step hooks, which the fit does not run. To clip gradients, set training.clip_norm", kind)
+        raise ConfigError(
+            f"A fit cannot run the step hooks of {kind}. Remove them. To clip gradients, set training.clip_norm."
+        )

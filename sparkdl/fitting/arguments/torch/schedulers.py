@@ -133,11 +133,10 @@ def _convert_plateau(scheduler: Any, monitor: str | None, base_lr: float) -> Gro
     )
 
 
-def record_schedule(fit_spec: FitSpec, frequency: int = 1) -> FitSpec:
+def record_schedule(fit_spec: FitSpec) -> FitSpec:
     """Run the fit's PyTorch scheduler in advance, and return `fit_spec` with the recorded values as its schedule.
 
-    The scheduler steps once every `frequency` epochs or updates. As in Lightning, the count of updates restarts each
-    epoch. Raise ConfigError if the scheduler fails before the end of the fit.
+    Raise ConfigError if the scheduler fails before the end of the fit.
     """
     pending = fit_spec.schedule
     if isinstance(pending, DeferredSchedule):
@@ -146,33 +145,37 @@ def record_schedule(fit_spec: FitSpec, frequency: int = 1) -> FitSpec:
         return fit_spec
     epochs = fit_spec.training.epochs
     interval = pending.interval
-    period = epochs if interval == "epoch" else fit_spec.steps_per_epoch
-    periods, positions = np.divmod(np.arange(epochs if interval == "epoch" else fit_spec.total_steps), period or 1)
-    rows = periods * (period // frequency) + positions // frequency
-    count = int(rows.max(initial=-1)) + 1
+    count = epochs if interval == "epoch" else fit_spec.total_steps
     table, error = _record(pending.scheduler, count)
     if error is not None:
         raise ConfigError(
             f"{pending.name} must last for {count:,} {interval}s ({epochs} epochs of {fit_spec.steps_per_epoch:,} "
             f"updates), but it fails after {len(table['lr']):,} with {error!r}. Create it for that length."
         ) from error
-    table = {name: values[rows] for name, values in table.items()}
-    rates = table["lr"] / pending.base_lr
+    schedule = build_schedule(pending.name, table, interval, pending.base_lr)
+    if pending.is_interval_assumed and fit_spec.steps_per_epoch > 1:
+        _reject_if_meant_for_epochs(pending.name, table["lr"].max(1), fit_spec.steps_per_epoch)
+    return replace(fit_spec, schedule=schedule)
+
+
+def build_schedule(
+    name: str, table: Mapping[str, Array], interval: Literal["step", "epoch"], base_lr: float
+) -> Schedule:
+    """Return the schedule that replays each option's values (rows, groups). Raise ConfigError if they are invalid."""
+    rates = table["lr"] / base_lr
     if not (np.isfinite(rates) & (rates >= 0)).all():
         raise ConfigError(
-            f"{pending.name} must give finite learning rates >= 0 for {count:,} {interval}s; got "
+            f"{name} must give finite learning rates >= 0 for {len(rates):,} {interval}s; got "
             f"{table['lr'].min():g} to {table['lr'].max():g}. Create it for that length."
         )
-    if pending.is_interval_assumed and fit_spec.steps_per_epoch > 1:
-        _warn_if_meant_for_epochs(pending.name, rates.max(1), fit_spec.steps_per_epoch)
-    varying = {name: values for name, values in table.items() if (values != values[0]).any()}
+    varying = {key: values for key, values in table.items() if (values != values[0]).any()}
     if "momentum" in varying and (varying["momentum"].any(0) & (varying["momentum"][0] == 0)).any():
-        raise ConfigError(f"{pending.name} must start from a positive momentum to change it; got 0. Set a small one.")
-    return replace(fit_spec, schedule=RecordedSchedule(interval, varying | {"lr": rates}))
+        raise ConfigError(f"{name} must start from a positive momentum to change it; got 0. Set a small one.")
+    return RecordedSchedule(interval, varying | {"lr": rates})
 
 
-def _warn_if_meant_for_epochs(name: str, rates: Array, steps_per_epoch: int) -> None:
-    """Warn if the rate halves within as many updates as the fit has epochs, or vanishes long before the end."""
+def _reject_if_meant_for_epochs(name: str, rates: Array, steps_per_epoch: int) -> None:
+    """Raise ConfigError if the rate halves within as many updates as the fit has epochs, or vanishes early."""
     peaks = np.maximum.accumulate(rates)
     is_halved = ((rates <= peaks / 2) & (peaks > 0))[: len(rates) // steps_per_epoch]
     is_vanished = rates < VANISHED_RATE * peaks
@@ -182,12 +185,10 @@ def _warn_if_meant_for_epochs(name: str, rates: Array, steps_per_epoch: int) -> 
         effect = f"lowered the learning rate a thousandfold after {is_vanished.argmax()} of {len(rates)}"
     else:
         return
-    log.warning(
-        "%s steps after each update, and has %s, with %d updates per epoch. If it counts epochs, pass "
-        'schedule={"scheduler": scheduler, "interval": "epoch"}; if not, "interval": "step"',
-        name,
-        effect,
-        steps_per_epoch,
+    raise ConfigError(
+        f"{name} needs an interval. A step after each update would have {effect}, with {steps_per_epoch:,} updates per "
+        'epoch. If it counts epochs, pass schedule={"scheduler": scheduler, "interval": "epoch"}; if not, '
+        '"interval": "step".'
     )
 
 

@@ -8,12 +8,14 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_map
 
 from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.lightning.trainer import share_attributes
 from sparkdl.nn.torch_types import list_overrides
 
 Columns = Mapping[str, Any]
+BATCH_HOOKS = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 
 
 def build_adapter(module: Any, view: Any, spec: Any, run: Callable[[Columns, Any], Any]) -> Any:
@@ -62,14 +64,51 @@ def call_step(step: Callable[..., Any], batch: Any, index: int = 0) -> Any:
     return step(*(batch, index, 0)[: max(required, 1)])
 
 
+def list_batch_hooks(module: Any) -> list[str]:
+    """List the module's own hooks that transform a batch, in the order of their calls."""
+    return [name for name in BATCH_HOOKS if name in list_overrides(module) and getattr(module, name)]
+
+
+def transfer_batch(view: Any, batch: Any, is_predicting: bool) -> Any:
+    """Return a batch as a step receives it, after the module's hooks."""
+    view.trainer.predicting = is_predicting
+    view.trainer.training = view.training and not is_predicting
+    view.trainer.validating = view.trainer.evaluating = not (view.training or is_predicting)
+    for name in list_batch_hooks(view):
+        batch = tree_map(lambda x: x.clone() if isinstance(x, torch.Tensor) else x, batch)  # a hook may work in place
+        batch = getattr(view, name)(batch, *([view.device] if name == "transfer_batch_to_device" else []), 0)
+    return batch
+
+
+def _list_unlabelled_batches(view: Any, columns: Columns) -> list[Any]:
+    """List the batch structures for a prediction. Those with labels get zeros."""
+    plain = list_batches(columns)
+    labelled = list_batches(columns, torch.zeros(count_rows(columns), dtype=torch.int64))
+    return plain[:2] + labelled + plain[2:] if list_batch_hooks(view) else plain + labelled
+
+
 def list_predict_steps(view: Any, columns: Columns) -> list[Callable[[], Any]]:
-    """Return one candidate call of `predict_step` per batch structure. Structures with labels get zeros as labels."""
-    batches = list_batches(columns) + list_batches(columns, torch.zeros(count_rows(columns), dtype=torch.int64))
-    return [partial(call_step, view.predict_step, batch) for batch in batches]
+    """Return one candidate call of `predict_step` per batch structure."""
+
+    def predict(batch: Any) -> Any:
+        return call_step(view.predict_step, transfer_batch(view, batch, is_predicting=True))
+
+    return [partial(predict, batch) for batch in _list_unlabelled_batches(view, columns)]
 
 
 def list_forward_calls(view: Any, columns: Columns) -> list[Callable[[], Any]]:
-    """Return candidate calls of `forward`, one per way to pass the columns. The last one flattens the first input."""
-    x, *others = columns.values()
-    calls: list[Callable[[], Any]] = [partial(view, **columns), partial(view, x, *others), partial(view, dict(columns))]
-    return [*calls, lambda: view(x.view(x.size(0), -1), *others)]
+    """Return candidate calls of `forward`, one per batch structure that hooks may take and way to pass the columns."""
+    ways: list[Callable[[Columns, list[Any]], Any]] = [
+        lambda named, _: view(**named),
+        lambda _, xs: view(*xs),
+        lambda named, _: view(named),
+        lambda _, xs: view(xs[0].view(xs[0].size(0), -1), *xs[1:]),
+    ]
+
+    def predict(way: Any, batch: Any) -> Any:
+        batch = transfer_batch(view, batch, is_predicting=True)
+        xs = [batch[name] for name in columns] if isinstance(batch, Mapping) else list_tensors(batch)[: len(columns)]
+        return way(dict(zip(columns, xs, strict=True)), xs)
+
+    batches = _list_unlabelled_batches(view, columns) if list_batch_hooks(view) else [dict(columns)]
+    return [partial(predict, way, batch) for batch in batches for way in ways]

@@ -10,10 +10,13 @@ import sys
 import traceback
 from collections import Counter
 from itertools import takewhile
+from numbers import Real
 from typing import Any, NamedTuple
 
 import torch
+from torch.utils._pytree import tree_flatten, tree_unflatten
 
+from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.lightning.predicting import call_step
 
 LIBRARIES = ("torch", "sparkdl")
@@ -26,6 +29,17 @@ class Place(NamedTuple):
     line: int
     function: str
     repetition: int = 0
+
+
+Slot = tuple[Place, int]  # an operation, and the position of a number among its flattened arguments
+
+
+class Trace(NamedTuple):
+    """The operations that a loss depends on, the numbers that they get, and the ids of the parameters that they use."""
+
+    operations: tuple[Any, ...]
+    numbers: dict[Slot, float]
+    parameters: frozenset[int]
 
 
 class EndReached(BaseException):
@@ -43,13 +57,18 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     Args:
         assertions: The result of each assertion on real tensors. Runs outside an export add to this dict.
         end: The operation that returns the loss, or None to run the whole block.
+        tensors: The tensors to pass in place of some numbers. Each is removed from this dict when it is used.
 
     Attributes:
         places: The last operation that has returned each result, by the result's `id`.
     """
 
-    def __init__(self, assertions: dict[Place, bool], end: Place | None = None) -> None:
+    def __init__(
+        self, assertions: dict[Place, bool], end: Place | None = None, tensors: dict[Slot, Any] | None = None
+    ) -> None:
         super().__init__()
+        self._tensors = tensors or {}
+        self._calls: list[tuple[Place, list[Any], Any]] = []
         self.places: dict[int, Place] = {}
         self._assertions = assertions
         self._end = end
@@ -62,13 +81,33 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         place = self._locate(getattr(function, "__name__", ""))
         if torch.compiler.is_exporting() and place in self._assertions:
             return self._assertions[place]
+        arguments, structure = tree_flatten((args, kwargs or {}))
+        if self._tensors:
+            args, kwargs = tree_unflatten(
+                [self._tensors.pop((place, i), x) for i, x in enumerate(arguments)], structure
+            )
         result = function(*args, **kwargs or {})
+        self._calls.append((place, arguments, args[0] if place.function == "__setitem__" else result))
         if place.function == "__bool__" and linecache.getline(place.file, place.line).lstrip().startswith("assert "):
             self._assertions.setdefault(place, result)
         if place == self._end:
             self._loss = result
         self.places[id(result)] = place
         return result
+
+    def trace(self, loss: Any) -> Trace:
+        """Describe the operations so far that lead to `loss`."""
+        needed = {id(loss): loss}
+        operations = []
+        numbers = {}
+        for place, arguments, result in reversed(self._calls):
+            if any(id(y) in needed for y in list_tensors(result)):
+                needed |= {id(x): x for x in arguments if isinstance(x, torch.Tensor)}
+                numbers |= {(place, i): x for i, x in enumerate(arguments) if _is_number(x)}
+                options = [x for x in arguments if isinstance(x, bool | str | slice)]
+                operations.append((place, len(arguments), repr(options)))
+        parameters = frozenset(key for key, x in needed.items() if isinstance(x, torch.nn.Parameter))
+        return Trace(tuple(operations), numbers, parameters)
 
     def _locate(self, function: str) -> Place:
         frame = sys._getframe()
@@ -77,6 +116,10 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         place = Place(frame.f_code.co_filename, frame.f_lineno, function)
         self._counts[place] += 1
         return place._replace(repetition=self._counts[place])
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool) and value == value
 
 
 def _is_in_submodule() -> bool:

@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from types import FunctionType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import torch
@@ -19,25 +19,55 @@ ASSUMED_EPOCHS = 10
 ASSUMED_STEPS_PER_EPOCH = 1000
 
 
-def create_view(module: Any, epochs: int = ASSUMED_EPOCHS, steps_per_epoch: int = ASSUMED_STEPS_PER_EPOCH) -> Any:
-    """Return a proxy of a `LightningModule` that shares its attributes, but logs nothing and has a fake `trainer`."""
-    batches = range(steps_per_epoch)
-    trainer = SimpleNamespace(
-        max_epochs=epochs,
-        num_training_batches=steps_per_epoch,
-        train_dataloader=batches,
-        datamodule=SimpleNamespace(train_dataloader=lambda: batches),
-        **dict.fromkeys(("estimated_stepping_batches", "max_steps"), epochs * steps_per_epoch),
+class Counters(NamedTuple):
+    """The position of a step in a fit, and the length of that fit."""
+
+    current_epoch: int = 0
+    batch_idx: int = 0
+    global_step: int = 0
+    max_epochs: int = ASSUMED_EPOCHS
+    num_training_batches: int = ASSUMED_STEPS_PER_EPOCH
+
+
+class Trainer(SimpleNamespace):
+    """Stands in for Lightning's `Trainer`. `is_counter_read` becomes true when a counter or a length is read."""
+
+    counters = Counters()
+    is_counter_read = False
+
+    def __getattr__(self, name: str) -> Any:
+        counters = self.counters
+        values = counters._asdict() | {"train_dataloader": range(counters.num_training_batches)}
+        total = counters.max_epochs * counters.num_training_batches
+        values |= dict.fromkeys(("estimated_stepping_batches", "max_steps"), total)
+        values["is_last_batch"] = counters.batch_idx + 1 == counters.num_training_batches
+        if name not in values:
+            raise AttributeError(f"the trainer of a fit has no attribute {name!r}")
+        self.is_counter_read = True
+        return values[name]
+
+
+def create_view(module: Any) -> Any:
+    """Return a proxy of a `LightningModule` that shares its attributes, and has a fake `trainer`.
+
+    What the proxy logs goes to the dict `trainer.logged`.
+    """
+    trainer = Trainer(
+        datamodule=SimpleNamespace(train_dataloader=lambda: trainer.train_dataloader),
+        logged={},
+        **dict.fromkeys(("model", "lightning_module"), module),
         **dict.fromkeys(("accumulate_grad_batches", "num_devices", "num_nodes", "world_size", "is_global_zero"), 1),
-        **dict.fromkeys(("current_epoch", "global_step", "global_rank", "local_rank", "sanity_checking"), 0),
+        **dict.fromkeys(("global_rank", "local_rank", "sanity_checking", "testing"), 0),
         **{name: mock.MagicMock() for name in ("logger", "loggers", "optimizers", "lr_scheduler_configs")},
     )
     members = {
         "trainer": trainer,
-        "train_dataloader": lambda _: batches,
+        "train_dataloader": lambda _: trainer.train_dataloader,
         "current_epoch": property(lambda _: trainer.current_epoch),
         "global_step": property(lambda _: trainer.global_step),
-        **dict.fromkeys(("log", "log_dict", "print"), lambda *_, **__: None),
+        "log": lambda _, name, value, *args, **kwargs: trainer.logged.update({name: value}),
+        "log_dict": lambda _, dictionary, *args, **kwargs: trainer.logged.update(dictionary.items()),
+        "print": lambda *_, **__: None,
         **{name: mock.MagicMock() for name in ("logger", "loggers", "optimizers", "lr_schedulers")},
     }
     return share_attributes(module, type(module), members)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,10 +15,13 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils._pytree import tree_map
 
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import BATCH_SIZE, locate_error
-from sparkdl.nn.torch.isolation import Snapshot
+from sparkdl.nn.torch.isolation import Snapshot, isolate, start_training
+from sparkdl.nn.torch.lightning.counters import RULE, CounterTable
+from sparkdl.nn.torch.lightning.hooks import reads_batch_index
 from sparkdl.nn.torch.lightning.predicting import (
     Columns,
     build_adapter,
@@ -25,11 +29,12 @@ from sparkdl.nn.torch.lightning.predicting import (
     list_batches,
     list_forward_calls,
     list_predict_steps,
+    transfer_batch,
 )
 from sparkdl.nn.torch.lightning.sharing import Recording
-from sparkdl.nn.torch.lightning.shortcuts import EndReached, Place, Shortcuts
-from sparkdl.nn.torch.lightning.trainer import create_view, mute_metrics
-from sparkdl.nn.torch.losses import has_row_pairs, reject_sum
+from sparkdl.nn.torch.lightning.shortcuts import EndReached, Place, Shortcuts, Slot, Trace
+from sparkdl.nn.torch.lightning.trainer import Counters, create_view, mute_metrics
+from sparkdl.nn.torch.losses import has_row_pairs, is_summed
 from sparkdl.nn.torch.python_state import read_generators
 from sparkdl.nn.torch_types import list_overrides
 
@@ -45,14 +50,14 @@ class Form(NamedTuple):
         takes_floats: Whether the labels are floats instead of integers.
         adds_axis: Whether the labels get an axis of length 1, as in (N, 1) or (N, 1, H, W).
         mutes_metrics: Whether torchmetrics is turned off, which it is unless it computes the loss.
-        counter: The value of `batch_idx`, `current_epoch` and `global_step`.
+        counters: The values of `batch_idx`, `current_epoch` and `global_step`.
     """
 
     batch: int
     takes_floats: bool
     adds_axis: bool
     mutes_metrics: bool
-    counter: int = LATE_STEP
+    counters: Counters = Counters(LATE_STEP, LATE_STEP, LATE_STEP)
 
 
 class TrainingStep:
@@ -66,13 +71,18 @@ class TrainingStep:
         unused: Descriptions of what the import leaves out.
         predictor: "predict_step" or "forward", or None if the last layer of the step predicts.
         reads_labels: Whether the loss depends on the labels.
+        is_sum: Whether the loss is a sum over the rows.
+        logged: For each key that a step logs, whether `validation_step` does so, and whether its value is the loss.
+            That is None for a value of torchmetrics.
     """
 
     def __init__(self, module: Any, spec: Any, stops_at_loss: bool = False) -> None:
         self._view = create_view(module)
         self._stops_at_loss = stops_at_loss
         self._end: Place | None = None
-        self._loss_place: Place | None = None  # in the latest call
+        self._shortcuts = Shortcuts({})  # of the latest call
+        self._loss_place: Place | None = None  # likewise
+        self._table: CounterTable | None = None
         self._assertions: dict[Place, bool] = {}
         self._label_names = tuple(spec.label_columns)
         self._methods = [name for name in PREDICTORS if name in list_overrides(module)]
@@ -85,13 +95,27 @@ class TrainingStep:
         self.unused: list[str] = []
         self.predictor: str | None = None
         self.reads_labels = True
+        self.is_sum = False
+        self.logged: dict[str, tuple[bool, bool | None]] = {}
+
+    def list_step_values(self, epochs: int, steps: int, accumulate: int) -> Array | None:
+        """Return the numbers that the graph reads in each epoch and step of a fit, if it reads any."""
+        if self._table is None or self._form is None:
+            return None
+        with isolate(self._view), self._mute(self._form):
+            values = self._table.fill(epochs, steps, accumulate)
+        return values if values.size else None
 
     def _run(self, columns: Columns, labels: Any) -> dict[str, Any]:
         if self._form is None and not torch.compiler.is_exporting():
             drawn = _draw_rows(labels)
             if not drawn.is_floating_point():  # the loss may ignore either value
                 drawn[::2] = 0
-            self._examine(tree_map(_draw_rows, columns), drawn)
+            try:
+                self._examine(tree_map(_draw_rows, columns), drawn)
+            except Exception as error:  # the user's code may raise anything
+                self.error = error
+                self._progress = LATE_STEP
         if self._form is None:
             raise InvalidValueError(str(self.error))
         recording = Recording()
@@ -101,24 +125,45 @@ class TrainingStep:
                 if part is not self._view and any(True for _ in part.parameters()):
                     hooks.enter_context(part.register_forward_hook(lambda *call: layers.append(call[-1])))
             given = columns if self._shares_results else tree_map(torch.clone, columns)
-            loss = self._compute_loss(self._form, given, labels, recording)
+            loss = self._compute_variants(self._form, given, labels, recording)
         if self.predictor is None:
             return {"loss": loss, "logits": _find_scores(layers[::-1])}
         if not self._shares_results:
             recording = Recording()
         return {"loss": loss, "logits": self._predict(columns, recording.replay(self._view))}
 
-    def _compute_loss(self, form: Form, columns: Columns, labels: Any, recording: Recording | None = None) -> Any:
+    def _compute_variants(self, form: Form, columns: Columns, labels: Any, recording: Recording) -> Any:
+        if self._table is None or not self._table.columns:
+            return self._compute_loss(form, columns, labels, recording)
+
+        def run(counters: Counters, tensors: dict[Slot, Any]) -> Any:
+            loss = self._compute_loss(form._replace(counters=counters), columns, labels, recording, tensors)
+            if tensors and self._view.training:
+                raise InvalidValueError(f"{RULE}.")
+            return loss
+
+        return self._table.compute_loss(run, torch.zeros((), dtype=next(self._view.parameters()).dtype))
+
+    def _compute_loss(
+        self,
+        form: Form,
+        columns: Columns,
+        labels: Any,
+        recording: Recording | None = None,
+        tensors: dict[Slot, Any] | None = None,
+        step: str = "training_step",
+    ) -> Any:
         view = self._view
-        view.trainer.current_epoch = view.trainer.global_step = form.counter
+        view.trainer.counters = form.counters
+        view.trainer.logged.clear()
         labels = labels.to(next(view.parameters()).dtype if form.takes_floats else torch.int64)
         labels = labels.unsqueeze(1) if form.adds_axis else labels
         batch = self._list_batches(columns, labels)[form.batch]
-        muted = mute_metrics(view) if form.mutes_metrics else contextlib.nullcontext()
-        shortcuts = Shortcuts(self._assertions, self._end)
+        shortcuts = self._shortcuts = Shortcuts(self._assertions, self._end, tensors)
         try:
-            with muted, shortcuts, recording or contextlib.nullcontext():
-                result = call_step(view.training_step, batch, form.counter)
+            with self._mute(form), shortcuts, recording or contextlib.nullcontext():
+                batch = transfer_batch(view, batch, is_predicting=False)
+                result = call_step(getattr(view, step), batch, form.counters.batch_idx)
         except EndReached as end:
             (result,) = end.args
         loss = result.get("loss") if isinstance(result, Mapping) else result
@@ -127,20 +172,26 @@ class TrainingStep:
             raise TypeError('it must return one number as a tensor, or a dict with that under "loss"')
         return loss.reshape(()) if loss.ndim else loss
 
+    def _mute(self, form: Form) -> contextlib.AbstractContextManager[None]:
+        return mute_metrics(self._view) if form.mutes_metrics else contextlib.nullcontext()
+
     def _list_batches(self, columns: Columns, labels: Any) -> list[Any]:
         if self._label_names:
             return list_batches(columns, labels, self._label_names)
         return list_batches(columns) + list_batches(columns, list_tensors(columns)[0])
 
     def _predict(self, columns: Columns, mode: contextlib.AbstractContextManager[Any]) -> Any:
-        call = PREDICTORS[str(self.predictor)](self._view, columns)[self._call_index]
-        with mute_metrics(self._view), Shortcuts(self._assertions), mode:
-            scores = _find_scores(call())
+        scores = _find_scores(self._call_predictor(columns, mode))
         # A view that was made without gradients still claims to need one.
         return scores.detach() if scores.requires_grad and scores.grad_fn is None else scores
 
+    def _call_predictor(self, columns: Columns, mode: contextlib.AbstractContextManager[Any]) -> Any:
+        call = PREDICTORS[str(self.predictor)](self._view, columns)[self._call_index]
+        with mute_metrics(self._view), Shortcuts(self._assertions), mode:
+            return call()
+
     def _examine(self, columns: Columns, labels: Any) -> None:
-        """Detect the step's calling convention and its prediction method by trial calls. Set `error` if that fails."""
+        """Detect the step's calling convention and its prediction method by trial calls. Raise if it is unsupported."""
 
         def evaluate(form: Form, y: Any = labels, copies: int = 1, recording: Recording | None = None) -> float:
             torch.default_generator.manual_seed(0)
@@ -152,18 +203,16 @@ class TrainingStep:
         form: Form = chosen
         generators = read_generators()
         loss = evaluate(form)
-        try:
-            if evaluate(form) != loss or read_generators() != generators:
-                raise InvalidValueError("It keeps state in Python, or draws random numbers without torch.")
-            reject_sum(lambda copies: evaluate(form, copies=copies))
-        except Exception as error:  # the user's code may raise anything
-            self.error = error
-            self._progress = LATE_STEP
-            return
-        with contextlib.suppress(Exception):  # the first step may log what the stand-in for the trainer lacks
-            if evaluate(form._replace(counter=0)) != loss:
-                form = form._replace(counter=0)
-                self.unused.append("the changes of current_epoch, global_step and batch_idx (they stay 0)")
+        if evaluate(form) != loss or read_generators() != generators:
+            raise InvalidValueError("It keeps state in Python, or draws random numbers without torch.")
+        if self._view.trainer.is_counter_read or reads_batch_index(self._view):
+            self._follow_counters(form, columns, labels)
+        if self._table is not None and self._table.columns:
+            form = form._replace(counters=next(iter(self._table.variants.values())).counters)
+        elif self._table is not None and evaluate(form._replace(counters=Counters(1, 1, 1))) != loss:
+            raise InvalidValueError(f"{RULE}.")
+        self.is_sum = is_summed(lambda copies: evaluate(form, copies=copies))
+        self._read_logs(form, columns, labels, evaluate(form))
         with contextlib.suppress(Exception):  # 0 may be no valid label
             self.reads_labels = evaluate(form, torch.zeros_like(labels)) != evaluate(form, torch.ones_like(labels))
         if self._label_names and not self.reads_labels:
@@ -171,10 +220,52 @@ class TrainingStep:
         self._choose_predictor(form, columns, labels)
         if self._assertions:
             self.unused.append("its assertions on the values of tensors")
-        if self._stops_at_loss:
+        if self._stops_at_loss and (self._table is None or len(self._table.variants) == 1):
             self._find_end(partial(evaluate, form))
         self._form = form
         self.error = None
+
+    def _follow_counters(self, form: Form, columns: Columns, labels: Any) -> None:
+        end = self._loss_place
+
+        def trace(counters: Counters) -> Trace:
+            snapshot = Snapshot(self._view)
+            kept = self._end
+            muted = form._replace(counters=counters, mutes_metrics=False)  # the callers mute once for all calls
+            run = partial(self._compute_loss, muted, tree_map(torch.clone, columns), labels)
+            try:
+                start_training(self._view)
+                self._end = None
+                try:
+                    loss = run()
+                except Exception:  # some steps log what the stand-in for the trainer lacks
+                    self._end = end
+                    loss = run()
+                return self._shortcuts.trace(loss)
+            finally:
+                snapshot.restore()
+                self._end = kept
+
+        with isolate(self._view), self._mute(form):
+            self._table = CounterTable(trace)
+        has_statistics = any(getattr(part, "running_mean", None) is not None for part in self._view.modules())
+        if len(self._table.variants) > 1 and has_statistics:
+            raise InvalidValueError(
+                "With BatchNorm, it must not branch on current_epoch, global_step or batch_idx. Multiply by the "
+                "condition instead, as in float(self.current_epoch > 4) * term."
+            )
+
+    def _read_logs(self, form: Form, columns: Columns, labels: Any, loss: float) -> None:
+        is_constant = self._table is None or not self._table.columns  # validation does not follow the counters
+        for step in ("training_step", "validation_step"):
+            torch.default_generator.manual_seed(0)
+            with contextlib.suppress(Exception):  # a validation step need not return a loss
+                self._compute_loss(form, tree_map(torch.clone, columns), labels, step=step)
+            is_validation = step == "validation_step"
+            for key, value in self._view.trainer.logged.items():
+                number = float(value) if isinstance(value, float) or getattr(value, "ndim", 1) == 0 else math.nan
+                is_loss = math.isclose(number, loss, rel_tol=1e-5) and (is_constant or not is_validation)
+                self.logged[key] = is_validation, None if math.isnan(number) else is_loss
 
     def _find_end(self, evaluate: Callable[[], float]) -> None:
         """Make later calls stop at the loss, if the same operation computes it in training and evaluation mode."""
@@ -223,29 +314,54 @@ class TrainingStep:
             self.error = InvalidValueError(f"It raised {type(error).__name__}: {reason}{locate_error(error)}")
 
     def _choose_predictor(self, form: Form, columns: Columns, labels: Any) -> None:
+        classes = None  # what a `predict_step` without scores returns
         for name in self._methods:
             self.predictor = name
             for index in range(len(PREDICTORS[name](self._view, columns))):
                 self._call_index = index
                 alone = Recording()
-                with contextlib.suppress(Exception):  # the user's code may raise anything
-                    if len(expected := self._predict(tree_map(torch.clone, columns), alone)) == BATCH_SIZE:
-                        self._compare_with_step(form, tree_map(torch.clone, columns), labels, alone, expected)
-                        return
-            self.unused.append(f"{name} (it returns no tensor of floats for the features)")
+                try:
+                    result = list_tensors(self._call_predictor(tree_map(torch.clone, columns), alone))
+                    if len(result[0]) == BATCH_SIZE and name == "predict_step":
+                        classes = result[0] if classes is None else classes
+                    expected = _find_scores(result)
+                except Exception:  # the user's code may raise anything
+                    continue
+                is_followed = name == self._methods[0] or (classes is not None and _are_best(classes, expected))
+                if len(expected) == BATCH_SIZE and is_followed:
+                    self._compare_with_step(form, tree_map(torch.clone, columns), labels, alone, expected)
+                    return
+        if "predict_step" in self._methods:
+            raise InvalidValueError(
+                "Its predict_step must take the features, and return floats or the argmax of forward. Return the "
+                "scores from predict_step, or remove it."
+            )
         self.predictor = None
         self.unused.append("a forward method, so the last layer of training_step predicts")
 
     def _compare_with_step(self, form: Form, columns: Columns, labels: Any, alone: Recording, expected: Any) -> None:
         """Check whether the prediction can reuse the training step's results, and enable the reuse if so.
 
-        Also record in `unused` if the step transforms the features differently from the prediction.
+        Raise ValueError if `forward` would get other features than in training, except for a random augmentation, or
+        if the prediction depends on the counters.
         """
+        runs = []
+        for counters in (Counters(), Counters(LATE_STEP, LATE_STEP, LATE_STEP)) if self._table else ():
+            self._view.trainer.counters = counters
+            torch.default_generator.manual_seed(0)
+            runs.append(self._predict(tree_map(torch.clone, columns), Recording()))
+        if runs and not _are_equal(*runs):
+            raise InvalidValueError(f"{self.predictor} must not depend on current_epoch or global_step.")
         step = Recording()
+        state = torch.get_rng_state()
         self._compute_loss(form, columns, labels, step)
         results = step.list_weighted_results()
-        if not all(any(_are_equal(x, y) for y in results) for x in alone.list_weighted_results()[:1]):
-            self.unused.append(f"what training_step does to the features, when {self.predictor} predicts")
+        is_alike = all(any(_are_equal(x, y) for y in results) for x in alone.list_weighted_results()[:1])
+        if not is_alike and "predict_step" not in self._methods and torch.equal(state, torch.get_rng_state()):
+            raise InvalidValueError(
+                "It transforms the features, which forward would get unchanged in a prediction. Define predict_step "
+                "with the same transformation."
+            )
         shared = self._predict(columns, step.replay(self._view))
         self._shares_results = _are_equal(shared, expected) and not step.may_be_spoiled
 
@@ -262,6 +378,10 @@ def _draw_rows(x: Any) -> Any:
 def _find_scores(result: Any) -> Any:
     """Return the first floating-point tensor in `result` that has at least one dimension."""
     return [y for y in list_tensors(result) if y.is_floating_point() and y.ndim][0]  # noqa: RUF015
+
+
+def _are_best(classes: Any, scores: Any) -> bool:
+    return scores.ndim > 1 and scores.shape[1] > 1 and _are_equal(classes.long(), scores.argmax(1))
 
 
 def _are_equal(x: Any, y: Any) -> bool:

@@ -359,8 +359,8 @@ def test_a_lightning_module_predicts_with_its_predict_step_or_else_forward(caplo
     assert_close(model.predict(NUMBERS), 2 * run(stepped, X))
     assert type(model.to_torch()) is Stepped
     assert "training_step" not in list_warnings(caplog)
-    sparkdl.fit(NUMBERS.assign(label=list(X[:, :3])), weights=model, **UNCHANGED)
-    assert "without training_step" in list_warnings(caplog)
+    with pytest.raises(ConfigError, match=r"net=model\.to_torch"):
+        sparkdl.fit(NUMBERS.assign(label=list(X[:, :3])), weights=model, **UNCHANGED)
 
 
 def test_a_transformers_module_reads_ids_of_any_length():
