@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.fields import check_choice
 from sparkdl._base.hints import explain_unsupported_keywords
+from sparkdl._base.logs import inform
 from sparkdl._base.omissions import warn_of_lost_omissions
 from sparkdl._base.stopping import StopRequest
 from sparkdl._base.typing import Label
@@ -292,6 +293,6 @@ def _warn_untrained_and_propagate_stop(
     """Warn if nothing was trained, and raise if the fit was interrupted, was cancelled or has lost Spark."""
     is_complete = model.stop_reason != INTERRUPTED
     if not model.updates and is_complete:
-        log.warning("nothing was trained: %s", model.stop_reason or f"all {run.epoch} epochs were already complete")
+        inform(log, "nothing was trained: %s", model.stop_reason or f"all {run.epoch} epochs were already complete")
     hint = f"; repeat the call to resume from the checkpoint in {checkpoints.folder}" if checkpoints else ""
     propagate_stop(stop, on_interrupt, f"training was interrupted after {run.step:,} updates{hint}", model, is_complete)

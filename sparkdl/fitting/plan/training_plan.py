@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from sparkdl._base.logs import inform, question
 from sparkdl._base.sources import DEFAULT, Decision, SettingSource
 from sparkdl.backends.base import count_hosts
 from sparkdl.config.settings import flatten_settings
@@ -140,7 +141,7 @@ class FitPlan:
     def log_departures(self) -> None:
         """Log the defaults that the fit does without."""
         for level, message in self.departures:
-            log.log(level, "%s", message)
+            question(log, "%s", message, quiet=level < logging.WARNING)
 
     def __str__(self) -> str:
         spec = self.fit_spec
@@ -170,7 +171,7 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     request = dataset.complete_request(request)
     module = request.module
     if module is not None and _has_plain_checkpoint(module, dataset.start):
-        log.warning("the checkpoint is from an earlier release, so the fit averages all buffers and keeps one branch")
+        inform(log, "the checkpoint is from an earlier release, so the fit averages all buffers and keeps one branch")
         settings = replace(request.settings, net=module.plain_net)
         request = replace(request, settings=settings, recipe=choose_recipe(module.plain_net))
     cluster = dataset.cluster
@@ -330,7 +331,8 @@ def _object_to_augmentation(fit_spec: FitSpec, info: DataInfo) -> list[Departure
 
 def _warn_of_empty_virtual_workers(training: Training) -> None:
     if training.virtual_workers is not None and training.virtual_workers > training.batch_size:
-        log.warning(
+        question(
+            log,
             "training.virtual_workers = %d exceeds the batch size of %d, so some get no rows. Use at least 32 rows "
             "per virtual worker for speed",
             training.virtual_workers,
