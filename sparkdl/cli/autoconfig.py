@@ -70,7 +70,7 @@ def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
     """Build the `Selection` from the command-line options and the [data] section."""
     has_split = bool(data.valid or data.spec.valid_column)
     given = Selection(args.features, args.exclude, args.task, has_split=has_split, checks_types=True)
-    return given._replace(has_row_labels=args.task == "classification")
+    return given._replace(has_row_labels=args.task == "classification", follows_shape=False, scales_any_array=True)
 
 
 def open_training_data(spark: SparkSession | None, data: DataConfig, given: Selection) -> Source:

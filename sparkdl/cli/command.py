@@ -313,6 +313,6 @@ def run_command_reporting_errors(
         message = redact_text(str(error))
         for name, advice in (("option", ENCODING_HELP), ("lake_option", LAKE_ENCODING_HELP)):
             if name in args:
-                message = message.replace(advice, f"Pass --{name.replace('_', '-')} encoding=cp1252.")
+                message = message.replace(advice, f"pass --{name.replace('_', '-')} encoding=cp1252.")
         print(f"error: {message}", file=sys.stderr)
         return error.exit_code if isinstance(error, SparkdlError) else 1

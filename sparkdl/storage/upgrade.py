@@ -309,7 +309,8 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
         settings["run"] = {
             "learns_full_state": revision >= 2,
             "reads_contents": revision >= 3,
-            "guesses_features": revision >= 4,
+            "guesses_features": False,
+            "reviews_guesses": revision >= 4,
             "imports_training_step": revision >= 5,
             "scores_positive_class": False,
             "rate_chooses_tuning": False,

@@ -181,8 +181,15 @@ def _describe_overrides(
         given = given._replace(stored_features=stored.features, stored_images=[*stored.columns])
     if stored is None or not stored.reading.reads_contents:
         return given._replace(reads_contents=False), stored
-    if not stored.reading.reviews_guesses and stored.label == draft.data.spec.label:
-        given = given._replace(earlier_features=stored.features, resumed_task=stored.task_name)
+    given = given._replace(earlier_features=stored.features)
+    if stored.label == draft.data.spec.label:
+        implied = "multilabel" if stored.tags else "classification" if stored.target == "classes" else None
+        given = given._replace(
+            resumed_features=stored.features,
+            resumed_task=stored.task_name or implied,
+            reviews_guesses=stored.reading.reviews_guesses,
+            reads_label_lists=given.reads_label_lists or not stored.task_name,
+        )
     return given, stored
 
 

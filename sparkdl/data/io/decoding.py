@@ -19,9 +19,10 @@ BYTE_ORDER_MARKS = {  # UTF-32 first, because its mark starts with the UTF-16 ma
     codecs.BOM_UTF8: "utf-8-sig",
 }
 ENCODING_HELP = (
-    'Pass DataFiles(path, options={"encoding": "cp1252"}), or write encoding = "cp1252" under [data.options].'
+    'pass sparkdl.data.DataFiles(path, options={"encoding": "cp1252"}), or write encoding = "cp1252" under '
+    "[data.options]."
 )
-LAKE_ENCODING_HELP = 'Write encoding = "cp1252" under [lake.options].'
+LAKE_ENCODING_HELP = 'write encoding = "cp1252" under [lake.options].'
 
 
 @dataclass(frozen=True)
@@ -113,7 +114,8 @@ def build_encoding_error(where: str, encoding: str | None) -> DataError:
     return DataError(
         f"{where}: the text is not valid {encoding or 'UTF-8'}. Save the file as UTF-8, or set the reader option "
         'encoding for all files, such as encoding = "cp1252" (Western European), "cp1250" (Central European), '
-        f'"cp1251" (Cyrillic), "cp1254" (Turkish), "shift_jis" or "utf-16-le". {ENCODING_HELP}'
+        '"cp1251" (Cyrillic), "cp1254" (Turkish), "shift_jis" or "utf-16-le". For Western European text, '
+        + ENCODING_HELP
     )
 
 

@@ -47,9 +47,9 @@ class RuleInputs(NamedTuple):
 NETWORK_RULES: tuple[tuple[str, str, Callable[[RuleInputs], object]], ...] = (
     (DEFAULT, "data.columns is set", lambda s: s.given.has_columns),
     ("cnn", "data.image is set", lambda s: s.given.has_image_options),
-    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3),
+    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.given.follows_shape),
     ("cnn", "the feature holds images", lambda s: s.kind == "image" and not s.given.encodes_images),
-    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels"),
+    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels" and s.given.recognizes_pixels),
     ("lstm_classifier", "the feature holds recordings of varying length", lambda s: s.kind == "recording"),
     (DEFAULT, "the feature is a narrow matrix", lambda s: s.is_matrix),
     ("mlp", "the feature is one array", lambda s: s.kind in ("array", "pixels")),
@@ -113,7 +113,8 @@ def _choose_array_options(inputs: RuleInputs, network: str, default: str) -> Map
     column, kind, given = inputs
     if kind == "recording":
         return {"pad": network in ("mlp", default)}
-    if network != "mlp" or (kind != "array" and default != "mlp"):
+    is_for_mlp = network == "mlp" and (kind == "array" or default == "mlp")
+    if not (is_for_mlp or (given.scales_any_array and kind == "array" and not given.has_columns)):
         return {}
     options: dict[str, Any] = {}
     if column.pixel_scale and given.reads_contents and not given.has_scaling:
@@ -121,7 +122,7 @@ def _choose_array_options(inputs: RuleInputs, network: str, default: str) -> Map
         mean, std = (float(f"{value:.3g}") for value in column.pixel_scale)
         channels = given.shape[-1] if len(given.shape) > 1 else 1
         options = {"mean": [mean] * channels, "std": [std] * channels}
-    elif not given.has_scaling:
+    elif given.scales_any_array or not given.has_scaling:
         options["standardize"] = True
     if not given.has_split:
         options["valid_fraction"] = ARRAY_VALID_FRACTION

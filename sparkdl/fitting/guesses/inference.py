@@ -89,7 +89,11 @@ def _review_lists(
     The profiles are unchanged if the user's network or settings already determine how the lists are read.
     """
     is_declared = given.declares_array or (given.has_columns and len(columns) == 1)
-    if given.earlier_features or not given.reads_contents or is_declared or given.network not in (None, DEFAULT, "mlp"):
+    if (
+        not (given.reviews_guesses and given.reads_contents)
+        or is_declared
+        or given.network not in (None, DEFAULT, "mlp")
+    ):
         return list(columns)
 
     def read_column(name: str) -> list[pa.ChunkedArray]:
@@ -152,7 +156,7 @@ def _infer_task(
     dtype = get_logical_type(label.type)
     if is_list(dtype):
         return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task), False
-    count = None if given.earlier_features else partial(source.count_rows, spec.label_columns)
+    count = partial(source.count_rows, spec.label_columns) if given.reviews_guesses else None
     # A resumed run may have read prices as classes.
     family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
     batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)

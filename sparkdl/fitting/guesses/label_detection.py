@@ -49,8 +49,9 @@ def detect_task(
     has_masks = has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path)))
     tagged = _find_tagged_column(sample, spec.label_name, names, given) if may_tag(spec, given) else None
     task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
-    if task is None and given.reads_contents and not given.reads_label_lists and len(spec.label_columns) == 1:
-        task = _detect_tag_sets(sample[spec.label_name], spec)
+    may_be_sets = not given.reads_label_lists or given.resumed_task == MULTILABEL.name
+    if task is None and given.reads_contents and may_be_sets and len(spec.label_columns) == 1:
+        task = _detect_tag_sets(sample[spec.label_name], spec, given)
     if has_masks:  # of the listed columns, only the images are read
         return given._replace(task=task, features=())
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
@@ -66,10 +67,11 @@ def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
     return TagRequest(next(iter(given.features), None), spec.label_name, TAGGING in (given.task, given.resumed_task))
 
 
-def _detect_tag_sets(labels: pa.ChunkedArray, spec: DataSpec) -> str | None:
+def _detect_tag_sets(labels: pa.ChunkedArray, spec: DataSpec, given: Selection) -> str | None:
     """Return the multi-label task for lists of 0 and 1, or else None. Raise DataError for entity tags without words."""
     rows = labels.drop_null().to_pylist()
-    refuse_entity_tags(spec.label_name, rows)
+    if not given.resumed_features:
+        refuse_entity_tags(spec.label_name, rows)
     is_multi_hot = measure_multi_hot(rows) > (2 if is_text(labels.type) else 1)  # "[0, 1]" may list two tags
     return MULTILABEL.name if is_multi_hot else None
 

@@ -42,11 +42,15 @@ class Selection(NamedTuple):
             loss, `data.tags` or a checkpoint.
         has_row_labels: Whether the user has named the task "classification", so that each label string is one class.
         resumed_features: The features of the checkpoint to resume, in their order.
-        resumed_task: The task stored in the checkpoint to resume. If none is stored and the checkpoint has the default
-            loss, it is "classification".
+        resumed_task: The task stored in the checkpoint to resume. If none is stored, it is "classification" for the
+            default loss, and "multilabel" for binary cross-entropy.
         max_table_width: The maximum length of a vector whose entries are read as tabular columns.
         finds_words: Whether long vectors that are as sparse as hashed word counts get the kind "sparse_vector".
         encodes_images: Whether image files get a pretrained encoder by default, instead of a CNN.
+        recognizes_pixels: Whether nested lists with the shape of an image select a CNN.
+        follows_shape: Whether a `data.shape` with three axes selects a CNN.
+        scales_any_array: Whether an array gets the default scaling and split with any network, not only with "mlp".
+        reviews_guesses: Whether integer lists and labels are checked for another reading.
         checks_types: Whether a listed feature must have a column kind. Otherwise the network validates it.
         declared: The columns that `data.columns`, `data.ambiguous` or `data.text` names.
         stored_features: The features of the checkpoint or the model that the fit starts from.
@@ -74,6 +78,10 @@ class Selection(NamedTuple):
     max_table_width: int = 0
     finds_words: bool = False
     encodes_images: bool = True
+    recognizes_pixels: bool = True
+    follows_shape: bool = True
+    scales_any_array: bool = False
+    reviews_guesses: bool = True
     checks_types: bool = False
     declared: Sequence[str] = ()
     stored_features: Sequence[str] = ()
@@ -95,17 +103,18 @@ class Selection(NamedTuple):
     def resume(self, checkpoint: Mapping[str, Any]) -> Selection:
         """Return a copy that keeps the features and the task in `checkpoint`, the settings of a resumed fit."""
         options = get_run_options(checkpoint)
-        features = None if options.guesses_features else checkpoint.get("data.features")
         has_classes = "loss" in checkpoint and checkpoint["loss"] is None
+        implied = "multilabel" if checkpoint.get("loss.name") == "binary_cross_entropy" else None
         stored = checkpoint.get("data.features") or ()
         return self._replace(
-            earlier_features=features,
+            earlier_features=None if options.guesses_features else checkpoint.get("data.features"),
+            reviews_guesses=options.reviews_guesses,
             stored_features=stored,
             stored_images=[name for name in stored if f"data.columns.{name}.encoder" in checkpoint],
             reads_contents=self.reads_contents and options.reads_contents,
             reads_label_lists=self.reads_label_lists or bool(checkpoint and not checkpoint.get("data.task")),
             resumed_features=stored,
-            resumed_task=checkpoint.get("data.task") or ("classification" if has_classes else None),
+            resumed_task=checkpoint.get("data.task") or ("classification" if has_classes else implied),
         )
 
     def was_left_out(self, name: str) -> bool:

@@ -220,7 +220,9 @@ def _infer_call(
     network = None if net is None else name_network(FitSettings(net).net) or OWN_NETWORK
     arguments = _imply_options(data, network, loss, implied) | options
     may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
-    may_classify = loss is None and not may_be_module and (given.resumed_task or not given.resumed_features)
+    may_classify = (
+        loss is None and not may_be_module and (given.resumed_task == "classification" or not given.resumed_features)
+    )
     if (
         may_classify
         and data.is_matrix

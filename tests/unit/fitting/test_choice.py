@@ -1,5 +1,7 @@
 """What the profiles find in columns, and what the one choice makes of them at each entry point."""
 
+from argparse import Namespace
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -7,6 +9,7 @@ import pytest
 from sparkdl import DataSpec
 from sparkdl._base.versions import tomllib
 from sparkdl.apps.tagging.task import DEFAULT_TAGGER
+from sparkdl.cli.autoconfig import select_columns
 from sparkdl.config import from_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.files import open_file_dataset
@@ -169,6 +172,20 @@ def test_only_rarely_lit_pixels_share_one_scale(width):
 def test_what_cannot_be_learned_is_refused_in_the_users_terms(columns, network, message):
     with pytest.raises((ConfigError, DataError), match=message):
         infer(columns, network=network)
+
+
+def test_the_command_line_standardizes_and_splits_an_array_for_any_network():
+    given = select_columns(Namespace(features=(), exclude=(), task=None), DataConfig(DataSpec([""], "y")))._asdict()
+    for settings in ({"network": "lstm_classifier"}, {"shape": (len(VECTORS[0]), 1, 1)}):
+        config = infer({"x": VECTORS}, **given | settings)
+        assert (config.network, config.options) == ("mlp", {"standardize": True, "valid_fraction": 0.15})
+
+
+def test_a_stored_run_keeps_its_features_although_more_are_usable():
+    settings = upgrade("journal", {"data.revision": 5, "data.features": ["x"]})
+    assert list(
+        infer({"x": IDS, "s": [{"u": i % 7} for i in IDS]}, **Selection().resume(settings)._asdict()).features
+    ) == ["x"]
 
 
 def test_a_named_mlp_standardizes_a_narrow_matrix():

@@ -81,7 +81,7 @@ def test_a_run_and_a_model_keep_a_guess_that_was_not_reviewed(name, tmp_path):
     rows = make_rows(name)
     stored = {"data.features": ["x"], "data.task": "tagging" if name == BASKETS else None}
     with pytest.MonkeyPatch.context() as patch:
-        patch_options(patch, RunOptions, guesses_features=False)
+        patch_options(patch, RunOptions, guesses_features=False, reviews_guesses=False)
         patch_options(patch, ReadingOptions, reviews_guesses=False)
         resume = Selection.resume
         patch.setattr(Selection, "resume", lambda self, _: resume(self, stored))

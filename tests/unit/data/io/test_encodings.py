@@ -76,7 +76,9 @@ def test_commands_show_the_option_for_a_model_that_stores_no_encoding(tmp_path):
     standard = write_cities(tmp_path / "a.csv", CITIES["cp1252"], "utf-8")
     path = write_cities(tmp_path / "b.csv", CITIES["cp1252"], "cp1252")
     sparkdl.fit(standard, "mlp", DataSpec(("city",), "y"), epochs=1).save(tmp_path / "model")
-    assert "Pass --option encoding=cp1252." in str(run_command("evaluate", tmp_path / "model", path))
+    assert "Western European text, pass --option encoding=cp1252." in str(
+        run_command("evaluate", tmp_path / "model", path)
+    )
     require_success("predict", tmp_path / "model", standard, tmp_path / "1.csv")
     require_success("predict", tmp_path / "model", path, tmp_path / "2.csv", "--option", "encoding=cp1252")
     assert (tmp_path / "1.csv").read_bytes() == (tmp_path / "2.csv").read_bytes()
