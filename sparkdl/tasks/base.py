@@ -308,17 +308,23 @@ class Task(TaskLifecycle, ABC):
         return y.astype(data.spec.dtype), np.ones(len(y), bool)
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        """Describe the targets on which models with these training data are compared. The first gives the rest."""
-        if any(data.spec.tags != datasets[0].spec.tags for data in datasets):
+        """Describe the targets on which models with these training data are compared. The first gives the rest.
+
+        Multi-label models are compared on the tags that they share.
+        """
+        first = datasets[0]
+        if all(data.spec.tags == first.spec.tags for data in datasets):
+            return first
+        if not (tags := tuple(tag for tag in first.spec.tags if all(tag in data.spec.tags for data in datasets))):
             raise ConfigError(
-                "multi-label models with different tags cannot be compared. Set data.tags to the production model's "
+                "multi-label models without a shared tag cannot be compared. Set data.tags to the production model's "
                 "labels, or use a new registry.name."
             )
-        return datasets[0]
+        return replace(first, spec=replace(first.spec, tags=tags))
 
     def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
         """Rearrange a model's outputs (N, ...) for the targets from `merge_targets`."""
-        return z
+        return z if own.spec.tags == merged.spec.tags else z[:, [own.spec.tags.index(tag) for tag in merged.spec.tags]]
 
     def build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
         """Build layers that reduce the outputs (members, ...) of an ensemble to the outputs of its mean prediction."""

@@ -104,7 +104,7 @@ class MultiModelEvaluator:
         task = models[0].scorer.bound_task
         targets = task.merge_targets([m.data for m in models])
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
-        specs = tuple(replace(m.scorer.data.evaluation_spec, **shared_columns) for m in models)
+        specs = tuple(replace(m.scorer.data.evaluation_spec, tags=targets.spec.tags, **shared_columns) for m in models)
         metric_sets = []
         for m in models:
             shape = m.scorer.bound_task.align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]

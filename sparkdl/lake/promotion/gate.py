@@ -273,10 +273,11 @@ def _reject_below_baseline(
 
 
 def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
-    """Return whether two versions predict the same targets."""
+    """Return whether two versions predict the same targets, or share some of their tags."""
     describe_view = get_task(challenger.data).describe_view
     has_same_view = describe_view(challenger.data) == describe_view(champion.data)
-    return has_same_view and challenger.data.spec.tags == champion.data.spec.tags
+    new, old = {*challenger.data.spec.tags}, {*champion.data.spec.tags}
+    return has_same_view and (new == old or not new.isdisjoint(old))
 
 
 def choose_metric(model: TrainedModel, config: PromotionRulesConfig, others: Sequence[TrainedModel] = ()) -> Metric:

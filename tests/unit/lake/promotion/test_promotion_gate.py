@@ -267,3 +267,14 @@ def test_the_verdict_names_the_average(values):
     for metric, name in ((F1(), "f1_binary"), (F1("macro"), "f1_macro")):
         verdict = evaluate_candidate(model, model, rows, None, PromotionRulesConfig(metric=metric))
         assert (verdict.metric, verdict.warnings) == (name, ())
+
+
+def test_a_candidate_with_a_new_tag_is_compared_on_the_shared_tags():
+    x = np.linspace(-1, 1, 200)
+    old = pa.table({"x": x, "y": [["low"] if each < 0 else ["high"] for each in x]})
+    new = pa.table({"x": x, "y": [["high", "aged"] if each < 0 else ["low"] for each in x]})
+    champion, challenger = (sparkdl.fit(rows, "mlp", label="y", task="multilabel") for rows in (old, new))
+    verdict = evaluate_candidate(challenger, champion, old, None, PromotionRulesConfig())
+    assert verdict.score.champion == pytest.approx(champion.evaluate(old)["loss"], rel=1e-3)
+    assert verdict.score.challenger > 1 > verdict.score.champion
+    assert verdict.reasons
