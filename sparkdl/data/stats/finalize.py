@@ -288,7 +288,7 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
     if spec.reading.checks_labels and spec.handle_invalid == "skip":
         return tuple(markers)
-    if markers and known is None and spec.reading.checks_labels:
+    if markers and (known is None or known.grows) and spec.reading.checks_labels:
         raise DataError(
             f"column {spec.label!r} must have a class in each row; got the missing-value marker "
             f'{" and ".join(map(repr, markers))}. Drop such rows with data.handle_invalid = "skip". If it is a real '

@@ -431,3 +431,18 @@ def test_a_label_may_have_more_digits_than_decimal_arithmetic_keeps():
     amounts = pa.array([Decimal(i * 10**30) for i in range(1, 121)], pa.decimal128(38, 2))
     model = sparkdl.fit(pa.table({"x": range(120), "y": amounts}), "mlp", label="y", epochs=1)
     assert not model.data.classes
+
+
+def test_further_training_refuses_a_missing_label_as_a_new_class():
+    rows = pa.table({"x": np.arange(60.0), "y": ["cat", "dog", "?"] * 20})
+    model = sparkdl.fit(rows.filter(np.arange(60) % 3 < 2), "mlp", label="y", epochs=1)
+    with pytest.raises(DataError, match="missing-value marker"):
+        sparkdl.fit(rows, weights=model, epochs=1)
+    assert sparkdl.fit(rows, weights=model, spec={"handle_invalid": "skip"}, epochs=1).classes == ("cat", "dog")
+
+
+def test_a_fit_on_lists_of_zeros_and_ones_resumes(tmp_path):
+    rows = pa.table({"x": np.arange(60.0), "y": [[0, 1, 1], [1, 0, 0], [1, 1, 0]] * 20})
+    for epochs in (1, 2):
+        model = sparkdl.fit(rows, "mlp", label="y", epochs=epochs, checkpoints=tmp_path)
+    assert (model.bound_task.name, len(model.history)) == ("multilabel", 2)
