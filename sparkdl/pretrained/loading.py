@@ -171,7 +171,8 @@ def _load_encoder(
         image_net = ImageEncoder(body, processor.size, mean, std)
         image_net.out_shape((processor.size, processor.size, 3))  # checks the size
         encoder = Encoder(source.name, "", image_net, processor, configs, head=head)
-    source._check_offline_gaps()
+    if isinstance(body, TextEncoder) and not head:
+        source._check_offline_gaps(configs[CONFIG], _sentence_config.MODULES in configs)
     rename = functools.partial(_normalize_tensor_name, family=architecture)
     tensors = {rename(name): value for name, value in source.read_weights().items()}
     merge_adapter(source, tensors, rename)

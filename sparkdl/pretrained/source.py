@@ -22,6 +22,7 @@ from sparkdl.storage.session import open_session_filesystem
 
 WEIGHTS = "model.safetensors"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+EMBEDDING_NAME = re.compile("(?i)sentence|embed")
 OUTPUT_CONFIGS = (
     "modules.json",
     "sentence_bert_config.json",
@@ -159,8 +160,12 @@ class ModelSource:
     def _describe_offline_gaps(self) -> str:
         return f" {self._hub.describe_gaps()}" if self._hub.gaps else ""
 
-    def _check_offline_gaps(self) -> None:
-        if not self.stored_version and any(name in OUTPUT_CONFIGS for name in self._hub.gaps):
+    def _check_offline_gaps(self, config: dict[str, Any], has_modules: bool) -> None:
+        """Raise ConfigError if a likely sentence-transformers model with this config.json may lack its settings."""
+        if self.stored_version or not any(name in OUTPUT_CONFIGS for name in self._hub.gaps):
+            return
+        has_no_head = any(name.endswith("Model") for name in config.get("architectures") or ())
+        if has_no_head or EMBEDDING_NAME.search(self.name) or has_modules:
             raise ConfigError(
                 f"Missing files may change the embeddings. {self._hub.describe_gaps()} If the model has no such files, "
                 f"pass {str(self._hub.folder / 'snapshots' / self._hub.commit)!r} as its name."

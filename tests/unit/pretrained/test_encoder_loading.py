@@ -223,6 +223,18 @@ def test_a_cache_that_another_library_filled_works_offline_as_a_folder(hub, monk
         pretrained.load("tiny/bert", "other-branch")
 
 
+@pytest.mark.parametrize(("architecture", "head"), [("BertForMaskedLM", ""), ("BertModel", "texts")])
+def test_a_cache_that_transformers_filled_serves_plain_models_and_heads(architecture, head, hub, folder, monkeypatch):
+    from huggingface_hub import hf_hub_download
+
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"architectures": [architecture]}))
+    for name in ("config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"):
+        hf_hub_download("tiny/bert", name)
+    go_offline(hub, monkeypatch)
+    assert load_from_source(ModelSource("tiny/bert", None), head=head).revision == COMMIT
+
+
 @pytest.mark.long
 def test_a_fit_resumes_offline_and_the_model_cache_alone_is_enough(hub, monkeypatch, tmp_path):
     rows = pa.table({"text": TEXTS * 2, "label": ["a", "b"] * 5})
