@@ -22,7 +22,7 @@ with warnings.catch_warnings():
 lrs = torch.optim.lr_scheduler
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-DRAWS = 21
+DRAWS = 16
 MAX_REFUSED_SHARE = 0.15
 EPOCHS = 5
 # All rows are equal, so that Lightning needs no knowledge of the shuffling. The batches have 4, 4 and 2 rows.

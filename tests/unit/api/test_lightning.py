@@ -399,6 +399,12 @@ def test_optimization_that_cannot_be_followed_is_refused(members, cause, remedy)
     assert fit(module, "amount", **remedy).updates == 2
 
 
+@pytest.mark.parametrize("predict", [lambda z: z.exp()[:, 1], lambda z: z.argmin(1)], ids=["one class", "integers"])
+def test_predict_step_that_gives_no_classifier_is_refused(predict):
+    with pytest.raises(ConfigError, match="predict_step"):
+        fit(derive(Classifier, predict_step=lambda self, batch: predict(self(batch[0])))(), "y")
+
+
 def test_hook_that_changes_the_training_is_refused():
     module = derive(Regressor, on_train_epoch_start=lambda self: self.a.requires_grad_(self.current_epoch > 0))()
     with pytest.raises(ConfigError, match=r"module\.on_train_epoch_start = None"):

@@ -66,8 +66,9 @@ def describe_step_loss(
     """
     shape = imported.graph.outputs[0].shape
     is_alike = math.prod(shape) == math.prod(loss.target_shape) and not loss.pads_targets
-    if imported.final_activation == "softmax" and math.prod(shape) == 1:
-        raise ConfigError(f"Its {step.predictor} returns the probability of one class. Return those of all classes.")
+    selects_class = any(each.operator == "gather" for each in cast(OperatorGraph, loss.graph).steps)
+    if selects_class and step.predictor == "predict_step" and math.prod(shape) == 1:
+        raise ConfigError("Its loss takes classes, but predict_step returns one number. Return a score per class.")
     if spec.label is None and (scales_arrays(spec) or spec.image != "none"):
         if is_alike and step.predictor == "forward" and spec.image == "none":
             raise ConfigError("Its reconstructions would be in scaled units. Scale the features inside the module.")

@@ -13,12 +13,12 @@ import torch
 
 from sparkdl.nn.torch_types import list_overrides
 
-# Names that a hook uses to change weights, gradients or modes, and attributes that it assigns to that end.
-CHANGES = re.compile(r"[a-z]\w*[a-z]_|clip_gradients|(un)?freeze\w*|eval|load_state_dict|update_parameters|step")
-ASSIGNED = {"requires_grad", "data", "grad"}
+# Names that a hook uses to change weights or gradients, and the namespaces of functions that work in place.
+CHANGES = re.compile(r"clip_gradients|(un)?freeze\w*|load_state_dict|update_parameters")
+IN_PLACE = (torch.Tensor, torch.nn.init, torch.nn.utils, torch)
 LOOP_HOOKS = re.compile(
     r"on_(fit|train|train_epoch|train_batch)_\w+|on_(before|after)_(backward|optimizer_step|zero_grad)|setup"
-    r"|on_validation_(epoch_)?end|configure_(gradient_clipping|model)|optimizer_(step|zero_grad)|backward"
+    r"|on_validation_(epoch_)?end|configure_(callbacks|gradient_clipping|model)|optimizer_(step|zero_grad)|backward"
 )
 
 
@@ -26,17 +26,27 @@ def changes_training(module: Any, hook: str) -> bool:
     """Return whether a hook changes weights, gradients or rates, or an attribute that `training_step` depends on."""
     if not LOOP_HOOKS.fullmatch(hook):
         return False
-    if hook in ("backward", "optimizer_zero_grad"):
+    if hook in ("backward", "optimizer_zero_grad", "configure_callbacks"):
         return True
     read, assigned = _list_names(module, hook)
-    if hook == "optimizer_step":  # which the fit follows
-        read.discard("step")
-    elif "param_groups" in read and "[lr]" in assigned:
+    in_place = (name for name in read if name.endswith("_") and not name.endswith("__"))
+    if any(map(CHANGES.fullmatch, read)) or any(hasattr(space, name) for name in in_place for space in IN_PLACE):
+        return True
+    if assigned & {"requires_grad", "grad", *(["data"] if hook != "setup" else [])}:
+        return True
+    if read & {"eval", "train"} == {"eval"} or (hook != "optimizer_step" and sets_rate(module, hook)):
         return True
     step_reads, step_assigns = _list_names(module, "training_step", "forward")
     kinds = (int, float, torch.Tensor, *(() if "compile" in read else (torch.nn.Module,)))
     changed = (getattr(module, name, 0) for name in assigned & step_reads - step_assigns)
-    return bool(assigned & ASSIGNED or any(map(CHANGES.fullmatch, read)) or any(isinstance(x, kinds) for x in changed))
+    return any(isinstance(x, kinds) for x in changed)
+
+
+def sets_rate(module: Any, method: str) -> bool:
+    """Return whether a method assigns a learning rate or steps a scheduler."""
+    read, assigned = _list_names(module, method)
+    steps_scheduler = "step" in read and any("sched" in name for name in read)
+    return steps_scheduler or ("param_groups" in read and "[lr]" in assigned)
 
 
 def reads_batch_index(module: Any) -> bool:

@@ -21,7 +21,7 @@ from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import BATCH_SIZE, locate_error
 from sparkdl.nn.torch.isolation import Snapshot, isolate, start_training
 from sparkdl.nn.torch.lightning.counters import RULE, CounterTable
-from sparkdl.nn.torch.lightning.hooks import reads_batch_index
+from sparkdl.nn.torch.lightning.hooks import reads_batch_index, sets_rate
 from sparkdl.nn.torch.lightning.predicting import (
     Columns,
     build_adapter,
@@ -107,7 +107,7 @@ class TrainingStep:
         return values if values.size else None
 
     def _run(self, columns: Columns, labels: Any) -> dict[str, Any]:
-        if self._form is None and not torch.compiler.is_exporting():
+        if self._form is None and self._progress != LATE_STEP and not torch.compiler.is_exporting():
             drawn = _draw_rows(labels)
             if not drawn.is_floating_point():  # the loss may ignore either value
                 drawn[::2] = 0
@@ -115,7 +115,7 @@ class TrainingStep:
                 self._examine(tree_map(_draw_rows, columns), drawn)
             except Exception as error:  # the user's code may raise anything
                 self.error = error
-                self._progress = LATE_STEP
+                self._progress = LATE_STEP  # other types of inputs would only hide the cause
         if self._form is None:
             raise InvalidValueError(str(self.error))
         recording = Recording()
@@ -205,6 +205,8 @@ class TrainingStep:
         loss = evaluate(form)
         if evaluate(form) != loss or read_generators() != generators:
             raise InvalidValueError("It keeps state in Python, or draws random numbers without torch.")
+        if sets_rate(self._view, "training_step"):
+            raise InvalidValueError("It sets the learning rate. Do that in a scheduler or in optimizer_step.")
         if self._view.trainer.is_counter_read or reads_batch_index(self._view):
             self._follow_counters(form, columns, labels)
         if self._table is not None and self._table.columns:
