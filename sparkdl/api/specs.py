@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.text import match_name
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data.source.frames import is_instance
@@ -74,13 +73,3 @@ def expect_image_files(spec: DataSpec) -> DataSpec:
     """
     is_open = len(spec.features) == 1 and not spec.columns and not spec.numbers and spec.image == "none"
     return replace(spec, image="encoded", shape=None) if is_open else spec
-
-
-def explain_unscaled_pixels(spec: DataSpec) -> str | None:
-    """Return a warning for pixels from 0 to 255, unless the spec has a `scale`, or a `mean` and `std` of that range."""
-    if not is_omitted(spec.scale) or not all(0 <= value <= 1 for value in (*(spec.mean or ()), *(spec.std or ()))):
-        return None
-    return (
-        "data.scale is not set, so the inputs stay far from unit scale. If the network or data.mean expects pixels "
-        "from 0 to 1, as after torchvision's ToTensor, set data.scale = 1 / 255. Otherwise set it to 1"
-    )

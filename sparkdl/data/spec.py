@@ -636,6 +636,13 @@ def decode_like_torchvision(spec: DataSpec) -> DataSpec:
     return replace(spec, _reading=options)
 
 
+def imply_pixel_scale(spec: DataSpec) -> DataSpec:
+    """Return the spec for bytes. A mean and a std from 0 to 1 describe pixels from 0 to 1, so they imply the scale."""
+    values = (*(spec.mean or ()), *(spec.std or ()))
+    is_implied = is_omitted(spec.scale) and values and all(0 <= value <= 1 for value in values)
+    return replace(spec, scale=1 / 255) if is_implied else spec
+
+
 def list_guesses(spec: DataSpec) -> tuple[str, ...]:
     """Return the names of the options that `add_guesses` has set in `spec`."""
     return spec._guessed

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.importing.binding import (
     check_feature,
@@ -21,13 +21,12 @@ from sparkdl.api.importing.binding import (
 from sparkdl.api.importing.column_types import Column, describe_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.api.registries import IMAGE_RULES
-from sparkdl.api.specs import explain_unscaled_pixels
 from sparkdl.data import DataInfo, Number, PaddedTensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.spec import DataSpec, decode_like_torchvision
+from sparkdl.data.spec import DataSpec, decode_like_torchvision, imply_pixel_scale
 from sparkdl.data.stats.finalize import build_channel_normalizer
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
@@ -35,8 +34,6 @@ from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, OperatorGraph
 from sparkdl.nn.operators.program import Argument
-
-log = logging.getLogger(__name__)
 
 LIST_LENGTH = 8  # the length at which lists of varying length are exported if there are no example rows
 SOURCES = {"int64": "whole", "string": "text"}
@@ -121,9 +118,13 @@ def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGra
     shape = tuple(graph.in_shape) or (1,)
     if spec.image != "none":
         spec = decode_like_torchvision(spec)
-    has_bytes = spec.mean is not None and unnest(get_logical_type(features[0].arrow_type))[1] == pa.uint8()
-    if (spec.image != "none" or has_bytes) and (warning := explain_unscaled_pixels(spec)):
-        log.warning("%s", warning)
+        if spec.mean is None and is_omitted(spec.scale):
+            raise ConfigError(
+                'A network for images needs the scale of its pixels. Add "scale": 1 / 255 to spec for pixels from 0 to '
+                '1, as after torchvision\'s ToTensor, or "scale": 1 for pixels from 0 to 255.'
+            )
+    if spec.image != "none" or unnest(get_logical_type(features[0].arrow_type))[1] == pa.uint8():
+        spec = imply_pixel_scale(spec)
     preprocess = Preprocess(spec.dtype, spec.scale)
     if spec.mean is not None and spec.std is not None:
         preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)

@@ -73,4 +73,6 @@ def _complete_spec(spec: Any, features: Any, label: str | None, default_features
     options = merge_keywords(spec, {key: value for key, value in keywords.items() if value is not None})
     if bound is not None and bound.arguments:
         options["arguments"] = bound.arguments
+    if options.get("resize", "none") != "none":
+        options.setdefault("image", "encoded")
     return resolve_spec({"features": default_features, "label": "label"} | options)

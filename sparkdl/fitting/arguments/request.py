@@ -25,7 +25,7 @@ from sparkdl.config.settings import get_run_options
 from sparkdl.data import DataInfo
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, decode_like_torchvision
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fitting.arguments import full_tuning
@@ -175,6 +175,8 @@ def resolve_arguments(
     plain = replace(data_spec, _reading=data_spec.reading._replace(follows_modules=False))
     adapted = importer(rows, data_spec if run.reads_contents else plain, settings, classes)
     data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_reading_of(data_spec))
+    if data_spec.image != "none" and (module is not None or getattr(settings.net, "is_imported", False)):
+        data_spec = decode_like_torchvision(data_spec)
     settings, frozen = follow_lightning(module, settings, chosen)
     patterns += frozen
     if module is not None and module.unused is not None:

@@ -8,11 +8,11 @@ import numpy as np
 
 from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import SettingSource
-from sparkdl.api.specs import explain_unscaled_pixels
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, imply_pixel_scale
 from sparkdl.data.stats.input_profile import FAR_STD, Scales
+from sparkdl.errors import ConfigError
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.nn import Affine, BatchNorm, Embedding, EmbeddingBag, LayerNorm, Model, OperatorGraph
 from sparkdl.nn.containers.sequential import Container, iter_layers
@@ -64,11 +64,18 @@ def standardize(info: DataInfo, model: Model, scales: Scales) -> DataInfo:
     return replace(info, preprocess=scaling)
 
 
+def reject_unscaled_pixels(info: DataInfo) -> None:
+    """Raise ConfigError for large numbers that are not stored as bytes, if the mean and std are those of pixels."""
+    is_large = info.profile is not None and np.hypot(*info.profile.scales).max() > FAR_STD[1]
+    if is_large and imply_pixel_scale(info.spec) is not info.spec:
+        raise ConfigError(
+            "data.mean and data.std describe values from 0 to 1, but the inputs are far larger. Set data.scale = "
+            "1 / 255 for pixels from 0 to 255, or data.scale = 1 to keep the values."
+        )
+
+
 def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:
     """Name the inputs that are far from unit scale, or return None if there are none."""
-    is_large = info.spec.image != "none" if info.profile is None else np.hypot(*info.profile.scales).max() > FAR_STD[1]
-    if is_large and info.spec.mean is not None and (warning := explain_unscaled_pixels(info.spec)):
-        return warning
     if scales is None or not len(far := scales.find_far_channels()):
         return None
     names = info.spec.features

@@ -47,18 +47,25 @@ def encode_png(pixels):
 
 
 IMAGES = {
-    "files": ([encode_png(each) for each in PIXELS], IMAGENET, 1),
-    "arrays": (list(PIXELS.reshape(8, -1)), IMAGENET, 1),
-    "scaled": (list(PIXELS.reshape(8, -1)), IMAGENET | {"scale": 1 / 255}, 0),
-    "floats": (list(PIXELS.reshape(8, -1) / 255), IMAGENET, 0),
-    "means of bytes": (list(PIXELS.reshape(8, -1)), {"mean": [124, 116, 104], "std": [58, 57, 57]}, 0),
+    "files": ([encode_png(each) for each in PIXELS], IMAGENET, 1 / 255),
+    "arrays": (list(PIXELS.reshape(8, -1)), IMAGENET, 1 / 255),
+    "unscaled": (list(PIXELS.reshape(8, -1)), IMAGENET | {"scale": 1}, 1),
+    "floats": (list(PIXELS.reshape(8, -1) / 255), IMAGENET, 1),
+    "means of bytes": (list(PIXELS.reshape(8, -1)), {"mean": [124, 116, 104], "std": [58, 57, 57]}, 1),
 }
 
 
-@pytest.mark.parametrize(("photos", "options", "count"), IMAGES.values(), ids=IMAGES)
-def test_mean_and_std_without_scale(photos, options, count, caplog):
+def fit_photos(photos, options):
     rows = pd.DataFrame({"photo": photos, "side": [0, 1] * 4})
     net = nn.Sequential((nn.BatchNorm(), nn.Flatten(), nn.Dense(2)))
-    model = sparkdl.fit(rows, net, sparkdl.DataSpec(["photo"], "side", shape=(4, 4, 3), **options), **QUIET)
-    assert caplog.text.count("data.scale = 1 / 255") == caplog.text.count("unit scale") == count
-    assert model.data.preprocess.scale == options.get("scale", 1)
+    return sparkdl.fit(rows, net, sparkdl.DataSpec(["photo"], "side", shape=(4, 4, 3), **options), **QUIET)
+
+
+@pytest.mark.parametrize(("photos", "options", "scale"), IMAGES.values(), ids=IMAGES)
+def test_mean_and_std_without_scale(photos, options, scale):
+    assert fit_photos(photos, options).data.preprocess.scale == scale
+
+
+def test_large_floats_with_the_mean_of_pixels_need_a_scale():
+    with pytest.raises(sparkdl.errors.ConfigError, match=r"data\.scale = 1 / 255"):
+        fit_photos(list(PIXELS.reshape(8, -1) + 0.5), IMAGENET)
