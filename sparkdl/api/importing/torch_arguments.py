@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl.api.importing.binding import list_declared_shapes
 from sparkdl.api.importing.column_types import Column, has_positions, scales_arrays
 from sparkdl.data import PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.spec import DataSpec
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.binding import Signature, stack_columns
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
@@ -22,9 +22,8 @@ from sparkdl.nn.torch.losses import computes_same_loss, create_token_loss, wrap_
 from sparkdl.nn.torch.modules import ImportedModule, import_for_inputs
 from sparkdl.tasks.registry import is_fallback_loss, rules_out_classes
 
-log = logging.getLogger(__name__)
-
 PIXELS = "input:pixels"
+OTHER_LOSS = 'To call forward without the labels, pass another loss, as in loss="cross_entropy" or loss="mse".'
 MIN_EXAMPLE_LENGTH = 3  # an export takes an axis of length 1 for fixed, also after the shift of a language model
 
 
@@ -39,20 +38,10 @@ def import_module(
     """
     reject_torchscript(module)
     declared = {name for name, kind in spec.columns.items() if isinstance(kind, PaddedTensor)}
-    varying = {column.name for column in features if len(set(column.lengths)) > 1}
+    varying = {column.name for column in features if len(set(column.lengths)) > 1} - {*list_declared_shapes(spec)}
     if labels == features or scales_arrays(spec):  # an autoencoder's targets and a scaled array have one shape
         varying.clear()
-    try:
-        return _import_padded(module, spec, _describe_inputs(module, spec, features, declared | varying), labels, loss)
-    except ValueError as error:
-        if varying <= declared:
-            raise
-        try:
-            found = _import_with_loss(module, spec, _describe_inputs(module, spec, features, declared), labels, loss)
-        except ValueError:
-            raise error from error.__cause__
-        log.warning("the lists in %s differ in length, and cannot be padded: %s", ", ".join(sorted(varying)), error)
-        return found
+    return _import_padded(module, spec, _describe_inputs(module, spec, features, declared | varying), labels, loss)
 
 
 def _import_padded(
@@ -89,7 +78,7 @@ def _describe_inputs(
 
 def _find_padding(module: Any, spec: DataSpec, column: str) -> int:
     """Return the padding token of a Hugging Face model for its token ids, and otherwise 0."""
-    argument = next((name for name, columns in spec.arguments.items() if columns == (column,)), column)
+    argument = next((name for name, columns in spec.arguments.items() if columns == (column,)), column).lower()
     tokens = (getattr(getattr(part, "config", None), "pad_token_id", None) for part in module.modules())
     return next((n for n in tokens if isinstance(n, int) and n >= 0), 0) if argument.endswith("input_ids") else 0
 
@@ -103,16 +92,12 @@ def _import_with_loss(
         return imported, wrap_own_loss(imported.own_loss, allows_classes=False)
     names = _find_label_arguments(module, spec, labels)
     if names and is_fallback_loss(loss) and spec.reading.follows_modules and labels[0].element != "string":
-        try:
-            imported, own = _import_with_loss(module, spec, inputs, labels, None)
-        except ValueError as error:
-            log.warning("%s gets the loss %s instead of its own: %s", type(module).__name__, loss, error)
-        else:
-            if imported.own_loss is None:
-                return imported, loss
-            ignores_weights = spec.weight is not None and getattr(own, "is_batch_mean", False)
-            if not ignores_weights and not computes_same_loss(own, loss):  # an equal built-in loss has metrics
-                return imported, own
+        imported, own = _import_with_loss(module, spec, inputs, labels, None)
+        if imported.own_loss is None:
+            return imported, loss
+        if computes_same_loss(own, loss):  # an equal built-in loss has metrics, and takes weights
+            return _bind_and_import(module, spec, inputs), loss
+        return imported, own
     if names and loss is None:
         imported = _import_with_labels(module, spec, inputs, names, _describe_labels(labels, inputs))
     else:
@@ -133,6 +118,8 @@ def _import_with_labels(
         return _bind_and_import(module, spec, inputs, names, label)
     except NoOwnLossError as error:
         failure = error.__cause__
+    except InvalidValueError as error:
+        raise type(error)(f"{error}\n{OTHER_LOSS}") from error.__cause__
     try:
         imported = _bind_and_import(module, spec, inputs)
     except ValueError as error:
@@ -142,14 +129,10 @@ def _import_with_labels(
             f"{type(module).__name__} must return a scalar loss if it takes the labels as {', '.join(names)}; got "
             f"none. Return the mean loss and the predictions. A call without the labels failed too: {error}"
         ) from error
-    if not any(x.name.removeprefix("input:") in names for x in imported.graph.inputs):
-        log.warning(
-            "%s is called without the labels and gets the default loss, because with %s= %s. Return the mean loss and "
-            "the predictions, or pass a loss to fit",
-            type(module).__name__,
-            names[0],
-            "it returns no scalar" if failure is None else f"it fails ({failure})",
-        )
+    if failure is not None and not any(x.name.removeprefix("input:") in names for x in imported.graph.inputs):
+        raise ConfigError(
+            f"{type(module).__name__} fails with the labels as {names[0]}. {failure}\n{OTHER_LOSS}"
+        ) from failure
     return imported
 
 
@@ -211,33 +194,17 @@ def _bind_and_import(
             raise
         raise ConfigError(f"{rule} A dict of the columns failed too: {error}") from error
     imported.takes_channels_first = bool(images) and imported.graph.inputs[0].shape == images[0].inputs[0].shape
-    _warn_of_swallowed_columns(imported, signature, spec)
-    _warn_of_misplaced_columns(imported, signature, spec)
+    if not hasattr(module, "lightning_module"):  # a step may leave a part of its batch unused
+        _reject_swallowed_columns(imported, signature, spec)
     return imported
 
 
-def _warn_of_swallowed_columns(imported: ImportedModule, signature: Signature, spec: DataSpec) -> None:
+def _reject_swallowed_columns(imported: ImportedModule, signature: Signature, spec: DataSpec) -> None:
     graph = imported.graph
     read = {name for step in (*graph.steps, *graph.training_steps) for name in iter_references(step.args)}
     unread = {x.name.removeprefix("input:") for x in graph.inputs if x.name not in read}
     if names := [name for name in spec.features if name in unread and name not in signature.named]:
-        log.warning(
-            "%s has no argument for the columns %s, and ignores them. Rename them, or bind them in data.arguments",
-            signature.text,
-            ", ".join(names),
+        raise ConfigError(
+            f"Each feature needs an argument of {signature.text}, which ignores {', '.join(names)}. Remove such "
+            "columns from data.features, or bind them in data.arguments."
         )
-
-
-def _warn_of_misplaced_columns(imported: ImportedModule, signature: Signature, spec: DataSpec) -> None:
-    arguments = [x.name.removeprefix("input:") for x in imported.graph.inputs]
-    if spec.arguments or len(arguments) != len(spec.features):
-        return
-    for column, argument in zip(spec.features, arguments, strict=True):
-        if column != argument and {column, argument} <= signature.named.keys():
-            log.warning(
-                "%s takes the columns in order, because not all have the names of its arguments, so the column %r "
-                "goes to the argument %r. Bind them in data.arguments",
-                signature.text,
-                column,
-                argument,
-            )

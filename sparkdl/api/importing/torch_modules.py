@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from sparkdl.api.importing.binding import take_channels_last
-from sparkdl.api.importing.column_types import Column
+from sparkdl.api.importing.column_types import Column, scales_arrays
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
 from sparkdl.api.importing.torch_arguments import import_module
+from sparkdl.data import Tensor
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn.operators.program import REFERENCE
+from sparkdl.nn import OperatorGraph
+from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.capture import UnsupportedModuleError
 from sparkdl.nn.torch.modules import copy_module
 from sparkdl.nn.torch.scoring import follow_predict_step, guess_input, prepare_module, verify_predictions
-
-log = logging.getLogger(__name__)
 
 
 def import_trained_module(
@@ -45,10 +44,24 @@ def import_trained_module(
         ) from error
     if is_guessed and network.graph.has_varying_outputs:
         raise ConfigError(f"The module does not show whether its features are single values or lists. {SHAPE_REMEDY}")
-    casts = {step.args[0] for step in network.graph.steps if step.operator == "to" and step.args[1] == "int64"}
-    if is_guessed and any(x.dtype == "float" and REFERENCE + x.name in casts for x in network.graph.inputs):
-        log.warning("the module's integer inputs are read as floats, which rounds those above 2**24. Pass example=...")
-    return network, replace(spec, dtype="float64") if network.sample.dtype == "float64" else spec, features
+    if network.sample.dtype == "float64":
+        spec = replace(spec, dtype="float64")
+    if is_guessed and len(network.graph.inputs) == len(features) and not scales_arrays(spec):
+        pairs = zip(features, network.graph.inputs, strict=True)
+        guessed = [(c, x) for c, x in pairs if x.dtype == "float" and not c.shape and c.name not in spec.columns]
+        if ids := {c.name: Tensor(dtype="int64") for c, x in guessed if _is_read_as_integer(x, network.graph)}:
+            spec = replace(spec, columns=ids | dict(spec.columns))
+            return import_trained_module(module, spec, example, output)
+        if spec.dtype == "float32":  # the module may compute with the integers before it converts them
+            spec = replace(
+                spec, columns={c.name: Tensor(rounds_integers=False) for c, _ in guessed} | dict(spec.columns)
+            )
+    return network, spec, features
+
+
+def _is_read_as_integer(x: Argument, graph: OperatorGraph) -> bool:
+    steps = [step for step in graph.steps if x.name in iter_references(step.args) and "size" not in step.operator]
+    return bool(steps) and all(step.operator == "to" and step.args[1] == "int64" for step in steps)
 
 
 def _import_network(

@@ -321,7 +321,7 @@ class StartingPoint:
             if isinstance(graph := fit_spec.model.net, OperatorGraph):
                 weights = weights._replace(tensors=graph.adapt_stored_buffers(weights.tensors))
             weights.copy_into_params(fit_spec.model.layout, params, _measure_vocabulary_growth(known, info))
-            _warn_of_ignored_constants(fit_spec.model.net, self.weights)
+            _reject_other_constants(fit_spec.model.net, self.weights)
         frozen = [*frozen, *map(glob.escape, fit_spec.model.net.list_constant_names())]
         fit_spec = replace(fit_spec, model=fit_spec.model.without_initial_values())  # the workers get `params`
         if frozen:
@@ -540,16 +540,14 @@ def _initialize_output_bias(fit_spec: FitSpec, params: Array) -> None:
                 view[...] = bias
 
 
-def _warn_of_ignored_constants(net: Layer, weights: SavedWeights) -> None:
-    """Warn if the weights have other values for tensors that are part of an imported graph, such as integer buffers."""
+def _reject_other_constants(net: Layer, weights: SavedWeights) -> None:
+    """Raise ConfigError if the weights differ in a tensor that is part of a graph, such as an integer buffer."""
     variables = net.variables if isinstance(net, OperatorGraph) else ()
     stored = [v for v in variables if v.data and v.name in weights.tensors]
     if names := [v.name for v in stored if not np.array_equal(v.decode(), weights.tensors[v.name], equal_nan=True)]:
-        question(
-            log,
-            "%s has other values for %s, but such constants keep the module's. Call load_state_dict before the fit",
-            weights.path,
-            ", ".join(names),
+        raise ConfigError(
+            f"weights cannot replace the constants of a module, but {weights.path} has other values for "
+            f"{', '.join(names)}. Call load_state_dict before the fit, and omit weights."
         )
 
 

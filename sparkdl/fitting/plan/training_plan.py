@@ -23,6 +23,7 @@ from sparkdl.fitting.arguments.torch.lightning import add_step_values
 from sparkdl.fitting.arguments.torch.splitting import (
     MAX_DIFFERENCE,
     check_buffer_rules,
+    check_division,
     depends_on_workers,
     list_idle_parameters,
     verify_and_adapt,
@@ -161,14 +162,14 @@ class FitPlan:
         return "; ".join(parts)
 
 
-def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
+def plan_training(given: FitRequest, dataset: Dataset) -> FitPlan:
     """Plan a fit on data that has been read.
 
     Raises:
         ConfigError: If the network, the loss or the strategy does not suit the data, or a PyTorch module differs from
             its import.
     """
-    request = dataset.complete_request(request)
+    request = dataset.complete_request(given)
     module = request.module
     if module is not None and _has_plain_checkpoint(module, dataset.start):
         inform(log, "the checkpoint is from an earlier release, so the fit averages all buffers and keeps one branch")
@@ -194,7 +195,11 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     decision = Decision(IMPORTED, {"training": verified.training})
     differs = not verified.is_divisible or (module.differences and module.differences.gradient > MAX_DIFFERENCE)
     if differs and verified.training.virtual_workers is None:
+        if plan.workers > 1 and cluster.most > 1 and not cluster.is_explicit:
+            alone = plan_training(given, replace(dataset, cluster=replace(cluster, most=1)))
+            return replace(alone, reason="the module or its loss needs whole minibatches; see training.virtual_workers")
         plan = replace(plan, depends_on_workers=True)
+    check_division(module, verified, plan.workers)
     return replace(plan, fit_spec=verified, decisions=[*plan.decisions, decision])
 
 

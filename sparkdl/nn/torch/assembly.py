@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from sparkdl._base.typing import Array
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.operators.buffers import store_buffer
 from sparkdl.nn.operators.creation import encode_array
@@ -42,6 +42,7 @@ class Imported(NamedTuple):
         returns_predictions: Whether the module returns the network's first output together with such a loss.
         plain: The network without branches and buffer rules, for checkpoints that hold this form.
         other_programs: Those of the training branches that have steps of their own, in order.
+        lost: What the graph cannot repeat of the module, in evaluation and in training mode.
     """
 
     graph: OperatorGraph
@@ -51,6 +52,7 @@ class Imported(NamedTuple):
     returns_predictions: bool
     plain: OperatorGraph
     other_programs: Sequence[Program]
+    lost: tuple[Sequence[str], Sequence[str]]
 
 
 def import_for_examples(module: Any, examples: Sequence[Any]) -> OperatorGraph:
@@ -62,7 +64,16 @@ def import_for_examples(module: Any, examples: Sequence[Any]) -> OperatorGraph:
                 f"An example input must have a batch axis; got the scalar {x!r}. Pass a batch (N, ...)."
             )
     inputs = [Argument(str(i), tuple(x.shape[1:]), name_dtype(x.dtype)) for i, x in enumerate(tensors)]
-    return import_module(module, Arrangement(inputs, Call(tuple(range(len(inputs)))))).graph
+    imported = import_module(module, Arrangement(inputs, Call(tuple(range(len(inputs))))))
+    reject_lost_behavior(module, [*imported.lost[False], *imported.lost[True]])
+    return imported.graph
+
+
+def reject_lost_behavior(module: Any, lost: Sequence[str], remedy: str = "") -> None:
+    """Raise ConfigError if a graph cannot repeat some of what a module or a loss does."""
+    if lost:
+        reasons = "; ".join(dict.fromkeys(lost))
+        raise ConfigError(f"{type(module).__name__} must run as it does in PyTorch, but {reasons}.{remedy}")
 
 
 def describe_source(module: Any, arrangement: Arrangement) -> ModuleSource:
@@ -110,8 +121,11 @@ def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype
             first_names += list(state.tensors)[len(arrays) :]
             coverages.append(cover_sizes(source, captures[1], evaluation, state, train=False))
         arrays |= {name: (to_array(tensor), False) for name, tensor in state.tensors.items() if name not in arrays}
-    if lost := dict.fromkeys([*(text for each in captures for text in each.lost), *growing, *inactive]):
-        log.warning("%s may not train as it does in PyTorch: %s.", title, "; ".join(lost))
+    if inactive:
+        log.warning("%s may not train as intended: %s.", title, "; ".join(dict.fromkeys(inactive)))
+    lost = captures[-1].lost, [*captures[0].lost, *growing]
+    if loss is not None:
+        reject_lost_behavior(loss, lost[True])
     values = {name: array for name, (array, _) in arrays.items()}
     first_variables = _describe_variables(source, state, {name: arrays[name] for name in first_names}, [training])
     variables = _describe_variables(source, state, arrays, [training, *coverages[0].programs])
@@ -134,7 +148,9 @@ def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype
     inputs = [_limit_length(x, captures, [each.running for each in coverages]) for x in features]
     graph = replace(plain, inputs=inputs, variables=variables, branches=branches)
     graph, plain = (_attach_values(each, values) for each in (graph, plain))
-    return Imported(graph, source, (evaluation, training), own_loss, returns_predictions, plain, coverages[0].programs)
+    return Imported(
+        graph, source, (evaluation, training), own_loss, returns_predictions, plain, coverages[0].programs, lost
+    )
 
 
 def _attach_values(graph: OperatorGraph, values: Mapping[str, Array]) -> OperatorGraph:

@@ -57,15 +57,16 @@ class Signature:
         return [Arrangement(inputs, call) for call in self._bind({"": slot}, set())][:1]
 
     def _bind(self, slots: Mapping[str, Slot], declared: set[str]) -> Iterator[Call]:
-        """Bind by name. The other slots fill the free parameters in order, or go to `**kwargs`."""
-        # If a required argument has no column of its name, other names may match by chance: x0, x1 for (x1, x2).
-        if not declared and not set(self._required) <= set(slots) and self._takes_in_order(len(slots)):
-            yield self._build_call(dict(zip(self._positional, slots.values(), strict=False)), [])
+        """Bind by name, in any letter case. The other slots fill the free parameters in order, or go to `**kwargs`."""
+        spellings = {name.lower(): name for name in self.named if name not in slots}
+        slots = {name if name in self.named else spellings.pop(name.lower(), name): x for name, x in slots.items()}
         matched = {name: slot for name, slot in slots.items() if name in self.named or name in declared}
         rest = {name: slot for name, slot in slots.items() if name not in matched}
         free = [name for name in self.named if name not in matched]
         required = [name for name in free if name in self._required]
         if len(rest) < len(required):
+            if not declared and self._takes_in_order(len(slots)):  # the name of an optional argument matches by chance
+                yield self._build_call(dict(zip(self._positional, slots.values(), strict=False)), [])
             return
         matched |= zip(required, list(rest.values()), strict=False)
         rest = dict(list(rest.items())[len(required) :])

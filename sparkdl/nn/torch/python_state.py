@@ -7,8 +7,9 @@ import inspect
 import itertools
 import pickle
 import random
+import re
 import types
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -19,6 +20,7 @@ from sparkdl.nn.torch.isolation import SHARED, read_slots
 
 MAX_DEPTH = 4  # of containers and helper objects below a module
 MAX_ITEMS = 1000  # a larger container holds data
+LIBRARIES = ("abc", "builtins", "lightning", "pytorch_lightning", "sparkdl", "torch", "typing")
 MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
 
 
@@ -53,15 +55,25 @@ class PythonState:
         return {name.lstrip("."): value for name, value in pairs}
 
     def describe_lost_changes(self, program: Any) -> list[str]:
-        """Describe the changes that the exported program will not repeat. A tensor matters only if it was read."""
+        """Describe the changes that the exported program will not repeat. A value matters only if it is read."""
         lost = [
             f"it draws from {name}, so every batch gets the same draw (use torch.rand and torch.where)"
             for name in self._drawn
         ]
         for name, old in self._changed.items():
-            if not isinstance(old, torch.Tensor) or f"module.{name}" in program.constants:
+            if f"module.{name}" in program.constants if isinstance(old, torch.Tensor) else self._is_read(name):
                 lost.append(f"it updates the attribute {name}, which keeps its present value (use register_buffer)")
         return lost
+
+    def _is_read(self, path: str) -> bool:
+        """Return False for a mere counter: an attribute that the classes' source increments, and never reads."""
+        classes = {cls for _, root in self._roots for cls in type(root).__mro__}
+        try:
+            source = "".join(inspect.getsource(c) for c in classes if c.__module__.split(".")[0] not in LIBRARIES)
+        except (OSError, TypeError):
+            return True
+        uses = re.findall(rf"\b{re.escape(path.rpartition('.')[2])}\b( \+= | = )?", source)
+        return " += " not in uses or "" in uses
 
 
 def _iter_values(name: str, owner: Any, seen: set[int], depth: int) -> Iterator[tuple[str, Any]]:
@@ -95,7 +107,8 @@ def _list_members(owner: Any) -> list[tuple[str, Any]]:
     if not hasattr(owner, "__dict__") or isinstance(owner, types.FunctionType):
         return [(f".{key}", value) for key, value in read_slots(owner).items()]
     # `self.step += 1` reads an attribute of the class the first time.
-    members = {key: value for key, value in vars(type(owner)).items() if type(value) in (int, float)} | vars(owner)
+    inherited = ChainMap(*(dict(vars(cls)) for cls in type(owner).__mro__))
+    members = {key: value for key, value in inherited.items() if type(value) in (int, float)} | vars(owner)
     if isinstance(owner, torch.nn.Module):
         members = {key: value for key, value in members.items() if key not in MODULE_ATTRIBUTES}
         members |= {} if type(owner).__module__.startswith("torch.") else {"forward": type(owner).forward}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.torch.assembly import reject_lost_behavior
 from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class, reject_torchscript
 from sparkdl.nn.torch.comparing import NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
@@ -33,8 +33,6 @@ from sparkdl.nn.torch.modules import ImportedModule
 from sparkdl.nn.torch.programs import State
 from sparkdl.nn.torch.trials import draw_inputs, run_module
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
-
-log = logging.getLogger(__name__)
 
 ROWS = 3
 
@@ -117,11 +115,12 @@ def verify_predictions(imported: ImportedModule) -> Array:
     Return the first output (N, ...).
 
     Raises:
-        ValueError: If the predictions differ.
+        ValueError: If the predictions differ, or depend on other rows.
     """
     graph = imported.graph
     source = imported._imported.source
     title = type(source.module).__name__
+    reject_lost_behavior(source.module, imported._imported.lost[False])
     dtype = view_as_array(source.like).dtype
     tolerance = NARROW_TOLERANCE if source.was_narrow else TOLERANCE
     inputs = draw_inputs(source.inputs, ROWS, dtype, has_zeros=False)
@@ -131,13 +130,12 @@ def verify_predictions(imported: ImportedModule) -> Array:
         expected = list(run_module(source, state, inputs).values())
         others = {name: x[1:] for name, x in inputs.items()}
         without_first = list(run_module(source, state, others).values())
-    if any(y.ndim and measure_error(z, y[1:]) > tolerance for z, y in zip(without_first, expected, strict=True)):
-        log.warning(
-            "the outputs of %s for a row are random or depend on the other rows of its batch, so the predictions will "
-            "vary with the partitioning. Check that recurrent and attention layers have batch_first=True",
-            title,
-        )
     if not graph._is_random_in_evaluation:
+        if any(y.ndim and measure_error(z, y[1:]) > tolerance for z, y in zip(without_first, expected, strict=True)):
+            raise UnsupportedModuleError(
+                f"A row's prediction must not depend on the other rows of its batch, but that of {title} does. Check "
+                f"that recurrent and attention layers have batch_first=True{locate_class(source.module)}"
+            )
         p = ParamTree({name: x.astype(dtype, copy=False) for name, x in vars(graph)["_initial_values"].items()})
         actual = graph._compute_outputs(p, list(inputs.values()), Run(Ctx(keep=False), dtype), TracedPass())
         error = max(measure_error(z if y.ndim else z[0], y) for z, y in zip(actual, expected, strict=True))

@@ -83,15 +83,26 @@ def list_slice_guards(program: Any, names: dict[Any, str]) -> Iterator[tuple[int
 
     The export assumes that such a slice keeps all elements, so longer lists take another branch.
     """
+    for size, bounds in _list_slices(program, names):
+        for bound in (each for each in bounds if isinstance(each, int) and size.hint < abs(each) < OPEN_END):
+            with contextlib.suppress(KeyError):
+                yield bound, Guard(("StrictLessThan", _encode(size.expr, names), abs(bound)))
+
+
+def list_reached_tails(program: Any, names: dict[Any, str]) -> list[int]:
+    """List the start of each slice of several last elements, as in `x[:, -20:]`, that cuts the exported lists."""
+    starts = ((size, start) for size, bounds in _list_slices(program, names) for start in bounds[:1])
+    return [start for size, start in starts if isinstance(start, int) and -size.hint < start < -1]
+
+
+def _list_slices(program: Any, names: dict[Any, str]) -> Iterator[tuple[Any, Sequence[Any]]]:
+    """Yield the symbolic length and the bounds of each slice of a list."""
     for node in program.graph.find_nodes(op="call_function", target=torch.ops.aten.slice.Tensor):
         x, *arguments = node.args
         size = x.meta["val"].shape[arguments[0] if arguments else 0]
-        if not isinstance(size, torch.SymInt) or ROWS in map(names.get, size.node.expr.free_symbols):
-            continue
-        for bound in (each for each in arguments[1:3] if isinstance(each, int)):
-            if size.node.hint is not None and size.node.hint < abs(bound) < OPEN_END:
-                with contextlib.suppress(KeyError):
-                    yield bound, Guard(("StrictLessThan", _encode(size.node.expr, names), abs(bound)))
+        is_known = isinstance(size, torch.SymInt) and size.node.hint is not None
+        if is_known and ROWS not in map(names.get, size.node.expr.free_symbols):
+            yield size.node, arguments[1:3]
 
 
 def _encode(expression: Any, names: dict[Any, str]) -> Any:

@@ -29,7 +29,7 @@ from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.operators.packing import split_inputs, split_outputs
 from sparkdl.nn.operators.program import DOUBLE, Argument, Interpreter
 from sparkdl.nn.operators.registry import Run
-from sparkdl.nn.torch.assembly import Imported
+from sparkdl.nn.torch.assembly import Imported, reject_lost_behavior
 from sparkdl.nn.torch.calling import find_leaves, list_tensors
 from sparkdl.nn.torch.capture import locate_class, locate_error
 from sparkdl.nn.torch.comparing import MIN_NORM, NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
@@ -94,6 +94,7 @@ def verify(subject: Subject, batches: Sequence[Batch], is_small: bool) -> Differ
     """
     module = subject.imported.source.module
     title = type(module).__name__
+    reject_lost_behavior(module, [*subject.imported.lost[False], *subject.imported.lost[True]], f" {OVERRIDE}.")
     try:
         _check_separate_memory(module)
         try:
@@ -192,7 +193,7 @@ class _Comparison:
             first, last = ((x[rows], y[rows]) for x, y in (batches[0], batches[-1]))
             self._compare_evaluation(*last)
             self._compare_single_row(*last)
-            self._warn_of_rounding(*batches[-1])
+            self._check_rounding(*batches[-1])
             self.p |= first_buffers  # a buffer that has seen the rows, such as their maximum, may change no more
             found = compare_with_parts(self.imported, self.p, self.loss, first, self.split)
             return found._replace(outputs=found.outputs * (found.outputs > ROUNDING_SHARE * self.tolerance))
@@ -351,11 +352,9 @@ class _Comparison:
         self._compare_outputs(x, z, outputs, train=False)
         if isinstance(self.loss, GraphLoss) and self.loss.is_batch_mean:
             check_reduction(self.loss, z[: len(z) // 2], y[: len(z) // 2])
-        if self.graph.pads_inputs and not self.graph._is_random_in_evaluation:
-            self._warn_of_visible_padding(x, z)
 
     def _compare_single_row(self, x: Array, y: Array) -> None:
-        """Warn if the shortest row alone is scored differently, as after a `squeeze` that drops the batch axis."""
+        """Compare the shortest row alone, which differs after a `squeeze` that drops the batch axis."""
         row = slice(first := int(np.argmin(count_list_bytes(x))), first + 1)
         try:
             parts = split_outputs(self.graph.outputs, self._evaluate(x[row]))
@@ -365,14 +364,11 @@ class _Comparison:
         pairs = zip(parts, map(view_as_array, outputs), strict=False)
         error = max((self._measure(a.ravel(), b.ravel()) for a, b in pairs if a.size == b.size), default=0.0)
         if error > max(self.tolerance, LARGE_GRADIENT_TOLERANCE):
-            log.warning(
-                "for a single row, the output of %s %s from PyTorch's. Name the axis in each squeeze",
-                type(self.module).__name__,
-                _describe(error),
-            )
+            what = f"for a single row its output {_describe(error)} (name the axis in each squeeze)"
+            raise _DifferenceError(what, "")
 
-    def _warn_of_rounding(self, x: Array, y: Array) -> None:
-        """Warn if the module takes float64 inputs, and the fit's rounding of the first rows changes its outputs."""
+    def _check_rounding(self, x: Array, y: Array) -> None:
+        """Raise ConfigError if the module takes float64 inputs, and rounding the first rows changes its outputs."""
         if self.wide is not None or all(argument.dtype != "float" for argument in self.graph.inputs):
             return
 
@@ -394,11 +390,9 @@ class _Comparison:
         except Exception:  # a row is invalid, which training will report
             return
         if (error := max(map(self._measure, rounded, exact), default=0.0)) > self.tolerance:
-            log.warning(
-                "the output of %s on the first rows %s after their rounding to float32. If the module is meant to "
-                'get float64 inputs, set training.dtype = "float64"',
-                type(self.module).__name__,
-                _describe(error),
+            raise ConfigError(
+                f"The output of {type(self.module).__name__} on the first rows {_describe(error)} after their rounding "
+                'to float32. Set training.dtype = "float64", or convert the columns to float32.'
             )
 
     def _predict(self, inputs: Sequence[Any]) -> list[Any]:
@@ -414,23 +408,6 @@ class _Comparison:
 
     def _evaluate(self, x: Array) -> Array:
         return self.graph.forward(self.p, x, Ctx(rng=self.rng, keep=False))[0]
-
-    def _warn_of_visible_padding(self, x: Array, z: Array) -> None:
-        for shortest in np.argsort(count_list_bytes(x)):
-            with contextlib.suppress(InvalidValueError):  # a list may be shorter than a layer's window
-                alone = self._evaluate(x[shortest : shortest + 1])[0]
-                break
-        else:
-            return
-        padded = z[shortest, : len(alone)]
-        count = 1 if self.imported.source.call.labels else None  # further outputs serve only the loss
-        pairs = zip(*(split_outputs(self.graph.outputs, a[None])[:count] for a in (alone, padded)), strict=True)
-        if any(measure_error(a, b) > self.tolerance for a, b in pairs if a.ndim > 1 or len(self.graph.outputs) == 1):
-            log.warning(
-                "the outputs of %s depend on the padding of its lists, and so on the other rows of a batch. Mask the "
-                "padding, for example with an attention_mask column",
-                type(self.module).__name__,
-            )
 
     def _measure(self, actual: Any, expected: Any, least_norm: float = MIN_NORM) -> float:
         return 0.0 if self.draws.uncontrolled else measure_error(actual, expected, least_norm)

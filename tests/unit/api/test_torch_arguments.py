@@ -66,11 +66,10 @@ def test_columns_are_bound_by_name(cls, caplog):
     assert_trained_alike(model, module, lambda: F.mse_loss(module.combine(U, V), Y))
 
 
-@pytest.mark.parametrize(("names", "warnings"), [(("p", "q"), 0), (("t", "u"), 1)])
-def test_other_columns_are_bound_by_position(names, warnings, caplog):
+@pytest.mark.parametrize("columns", [{"p": U, "q": V}, {"t": V, "u": U}, {"V": V, "U": U}], ids="".join)
+def test_names_match_in_any_case_and_other_columns_are_bound_by_position(columns):
     module = Named()
-    model = fit(module, dict(zip(names, (U, V), strict=True)), Y, F.mse_loss)
-    assert ["column 'u' goes to the argument 'v'" in text for text in list_warnings(caplog)] == [True] * warnings
+    model = fit(module, columns, Y, F.mse_loss)
     assert_trained_alike(model, module, lambda: F.mse_loss(module(U, V), Y))
 
 
@@ -150,12 +149,13 @@ def test_recurrent_layers_and_bags_take_any_length(build):
     assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS)), CLASSES))
 
 
-def test_the_padding_can_be_chosen_and_its_effect_is_reported(caplog):
+def test_the_padding_can_be_chosen_and_changes_no_prediction():
     module = Pooled()
     spec = DataSpec("x", "y", columns={"x": PaddedTensor(padding=8)})
     model = fit(module, IDS, CLASSES, spec=spec)
-    assert "depend on the padding" in caplog.text
     assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS, 8)), CLASSES))
+    alone = torch.cat([module(ids[None]) for ids in IDS]).softmax(1).detach()
+    np.testing.assert_allclose(model.predict(to_table({"x": IDS})), alone, atol=1e-4)
     with pytest.raises(ConfigError, match="needs a PyTorch module; 'x'"):
         fit("mlp", IDS, CLASSES, spec=spec)
 
@@ -206,11 +206,14 @@ def test_lbfgs_takes_padded_lists():
     assert model.evaluate(to_table({"x": IDS, "y": TAGS}))["loss"] < token_loss(module(pad(IDS)), pad(TAGS, -100))
 
 
-def test_labels_that_do_not_suit_the_positions_are_reported(caplog):
-    with pytest.raises(ValueError, match="at most one label per position") as error:
-        fit(Tagger(), IDS, [F.pad(tags, (0, 1)) for tags in TAGS])
-    assert "verify_import" not in str(error.value)
-    assert "the lists in 'y' differ in length from those of the features" in caplog.text
+def test_labels_that_do_not_suit_the_positions_are_refused():
+    with pytest.raises(ConfigError, match="the lists in 'y' differ in length from those of the features"):
+        fit(Tagger(), IDS, [tags[:3] for tags in TAGS])
+
+
+def test_a_column_that_vanishes_in_the_keywords_is_refused():
+    with pytest.raises(ConfigError, match=r"ignores w\..*data\.arguments"):
+        fit(Keywords(), {"u": U, "v": V, "w": W}, Y, F.mse_loss)
 
 
 class Scores(nn.Linear):
@@ -244,9 +247,9 @@ def scale_by_reciprocal(z, y):
     return F.cross_entropy(z.flatten(0, 1) / 1000, y.flatten(), reduction="sum") * (1 / (y >= 0).sum())
 
 
-def test_a_loss_that_changes_when_a_minibatch_is_split_is_reported(caplog):
-    fit(Tagger(), IDS, [torch.where(ids > 4, -100, ids % 3) for ids in IDS], scale_by_reciprocal, workers=2)
-    assert "splitting a minibatch" in caplog.text
+def test_a_loss_that_changes_when_a_minibatch_is_split_is_refused():
+    with pytest.raises(ConfigError, match="not one mean"):
+        fit(Tagger(), IDS, [torch.where(ids > 4, -100, ids % 3) for ids in IDS], scale_by_reciprocal, workers=2)
 
 
 class Encoder(Tagger):
@@ -289,9 +292,12 @@ def test_an_argument_with_the_name_of_the_label_column_may_take_a_feature(caplog
     assert_trained_alike(model, module, lambda: F.cross_entropy(module(left, right), CLASSES))
 
 
-def test_labels_that_give_no_loss_are_reported(caplog):
-    fit(Scores(lambda z, y: z - F.one_hot(y, 20)), U[:, None], CLASSES)
-    assert "is called without the labels" in caplog.text
+def test_a_module_that_fails_with_its_labels_needs_a_loss():
+    module = Scores(lambda z, y: z[:, y.item()])
+    with pytest.raises(ValueError, match='loss="cross_entropy"'):
+        fit(module, U[:, None], CLASSES)
+    model = fit(module, U[:, None], CLASSES, "cross_entropy")
+    assert_trained_alike(model, module, lambda: F.cross_entropy(module(U[:, None]), CLASSES))
 
 
 def test_one_of_several_scalars_must_be_named_as_the_loss():

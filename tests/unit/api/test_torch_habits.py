@@ -7,7 +7,6 @@ import dataclasses
 import itertools
 import pickle
 import random
-import re
 
 import numpy as np
 import pytest
@@ -268,10 +267,19 @@ def test_threads_do_not_split_a_batch_whose_rows_are_related(monkeypatch, caplog
     assert_trained_alike(model, module, lambda: module(**x).mean())
 
 
-def test_workers_that_split_related_rows_get_a_warning_with_the_difference(caplog):
-    fit(Towers(), {"user": X, "item": Y}, torch.zeros(16), lambda z, y: z + y, workers=2)
-    (warning,) = list_warnings(caplog)
-    assert re.search(r"relates the rows of a minibatch.* changes its outputs by [\d.]+ %", warning)
+def test_related_rows_are_split_only_in_groups_that_the_user_has_chosen():
+    arguments = Towers(), {"user": X, "item": Y}, torch.zeros(16), lambda z, y: z + y
+    with pytest.raises(ConfigError, match=r"relates the rows of a minibatch.* by [\d.]+ %.*virtual_workers"):
+        fit(*arguments, workers=2)
+    one, two = (fit(*arguments, workers=n, training={"virtual_workers": 2}) for n in (1, 2))
+    np.testing.assert_array_equal(one.params, two.params)
+
+
+def test_related_rows_stay_together_if_the_worker_count_is_open(monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    module = Towers()
+    model = fit(module, {"user": X, "item": Y}, torch.zeros(16), lambda z, y: z + y, workers=None, strategy=AllReduce())
+    assert_trained_alike(model, module, lambda: module(X, Y).mean())
 
 
 RELATING = {
@@ -281,22 +289,22 @@ RELATING = {
 
 
 @pytest.mark.parametrize("name", RELATING)
-def test_related_rows_are_found_where_the_first_export_hides_them(name, caplog):
-    fit(Net(RELATING[name], gate=nn.Parameter(torch.zeros(4))), X, Y, F.mse_loss, workers=2)
-    (warning,) = list_warnings(caplog)
-    assert "relates the rows" in warning
+def test_related_rows_are_found_where_the_first_export_hides_them(name):
+    with pytest.raises(ConfigError, match="relates the rows"):
+        fit(Net(RELATING[name], gate=nn.Parameter(torch.zeros(4))), X, Y, F.mse_loss, workers=2)
 
 
-@pytest.mark.parametrize(("limit", "count"), [(2, 0), (12, 1)])
-def test_workers_that_would_take_another_branch_get_a_warning(limit, count, caplog):
-    fit(Net(lambda net, x: net.a(x) if x.size(0) < limit else net.b(x)), X, Y, F.mse_loss, workers=2)
-    assert ["about 8 of a minibatch's 16 rows" in warning for warning in list_warnings(caplog)] == [True] * count
+def test_workers_that_would_take_another_branch_are_refused():
+    fit(Net(lambda net, x: net.a(x) if x.size(0) < 2 else net.b(x)), X, Y, F.mse_loss, workers=2)
+    with pytest.raises(ConfigError, match="about 8 of 16 rows"):
+        fit(Net(lambda net, x: net.a(x) if x.size(0) < 12 else net.b(x)), X, Y, F.mse_loss, workers=2)
 
 
-@pytest.mark.parametrize("workers", [1, 4])
-def test_a_summed_penalty_gets_a_warning_if_workers_divide_it(workers, caplog):
-    fit(nn.Linear(4, 4), X, Y, lambda z, y: F.mse_loss(z, y) + 0.01 * z.abs().sum(), workers=workers)
-    assert ["changes its gradient" in warning for warning in list_warnings(caplog)] == [True] * (workers > 1)
+def test_a_summed_penalty_is_refused_if_workers_divide_it():
+    arguments = nn.Linear(4, 4), X, Y, lambda z, y: F.mse_loss(z, y) + 0.01 * z.abs().sum()
+    fit(*arguments)
+    with pytest.raises(ConfigError, match="changes its gradient"):
+        fit(*arguments, workers=4)
 
 
 def test_dropout_and_batch_normalization_do_not_count_as_relating_rows(caplog):
@@ -335,12 +343,11 @@ def test_a_float32_checkpoint_of_a_module_in_double_precision_continues_when_it_
     assert_trained_alike(model, module, lambda: F.mse_loss(module(X.double()), Y.double()))
 
 
-def test_rounding_inputs_that_the_module_reads_in_double_precision_gets_a_warning(caplog):
+def test_rounding_inputs_that_the_module_reads_in_double_precision_is_refused():
     x = torch.cat([SECONDS[:1].float().double(), SECONDS[1:]])  # the first row loses nothing
     module = Net(lambda net, x: net.a((x % 60 / 60).float()))
-    fit(module, x, Y, F.mse_loss)
-    (warning,) = list_warnings(caplog)
-    assert 'training.dtype = "float64"' in warning
+    with pytest.raises(ConfigError, match=r'training\.dtype = "float64"'):
+        fit(module, x, Y, F.mse_loss)
     model = fit(module, x, Y, F.mse_loss, training={"dtype": "float64"})
     assert_trained_alike(model, module, lambda: F.mse_loss(module(x), Y))
 
@@ -394,23 +401,42 @@ class Annealing:
         return float(self.temperature)
 
 
-@pytest.mark.parametrize("keeps", [0, 1])
-def test_a_count_of_rows_in_an_attribute_gets_a_warning_but_a_stored_batch_size_does_not(keeps, caplog):
+def test_a_count_of_rows_in_an_attribute_is_refused_but_a_stored_batch_size_is_not():
     def forward(net, x):
-        net.rows = keeps * net.rows + x.size(0)
+        net.rows = net.keeps * net.rows + x.size(0)
         return net.a(x)
 
-    module = Net(forward, rows=0)
+    module = Net(forward, rows=0, keeps=0)
     fit(module, X, Y, F.mse_loss)
-    assert ["updates the attribute rows" in warning for warning in list_warnings(caplog)] == [True] * keeps
     assert module.rows == 0
+    with pytest.raises(ConfigError, match="updates the attribute rows"):
+        fit(Net(forward, rows=0, keeps=1), X, Y, F.mse_loss)
+
+
+class Counted(nn.Linear):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x)
+
+
+class Ramped(Counted):
+    def forward(self, x):
+        return super().forward(x) * (2 if self.calls > 100 else 1)
+
+
+def test_a_counter_is_refused_only_if_it_is_read():
+    fit(Counted(4, 4), X, Y, F.mse_loss)
+    with pytest.raises(ConfigError, match=r"updates the attribute calls.*verify_import"):
+        fit(Ramped(4, 4), X, Y, F.mse_loss)
+    fit(Ramped(4, 4), X, Y, F.mse_loss, training={"verify_import": False})
 
 
 @pytest.mark.parametrize("create", [WarmUp, count_in_a_closure, count_in_a_dict, count_with_an_iterator, Annealing])
-def test_a_counter_outside_the_module_gets_a_warning(create, caplog):
-    fit(Net(lambda net, x: net.a(x) * net.gain(), gain=create()), X, Y, F.mse_loss, training={"verify_import": False})
-    (warning,) = list_warnings(caplog)
-    assert "updates the attribute gain" in warning
+def test_a_counter_outside_the_module_is_refused(create):
+    with pytest.raises(ConfigError, match="updates the attribute gain"):
+        fit(Net(lambda net, x: net.a(x) * net.gain(), gain=create()), X, Y, F.mse_loss)
 
 
 # Random compositions
@@ -501,16 +527,14 @@ def test_a_random_module_trains_and_predicts_as_in_pytorch_or_fit_objects(seed, 
     except SparkdlError:
         assert not is_harmless
         return
-    if warnings := list_warnings(caplog):
-        assert not is_harmless, warnings
-        return
+    assert not list_warnings(caplog)
     optimizer = torch.optim.SGD(reference.parameters(), 0.1)
     is_accumulated = "accumulate" in training  # each minibatch is a batch of its own, of rows that the shuffle chooses
     for _ in range(STEPS):
         optimizer.zero_grad()
         loss(reference(X.double()), Y.double()).mean().backward()
         optimizer.step()
-    if is_harmless or not is_accumulated:
+    if is_harmless or not (is_accumulated or "microbatch_size" in training):
         expected = dict(reference.float().state_dict())
         torch.testing.assert_close(dict(model.state_dict()), expected, rtol=1e-4, atol=1e-4)
     for rows in (1, 2, 13):

@@ -317,15 +317,14 @@ def test_a_state_dict_may_have_another_head(tmp_path, caplog):
     assert "2.weight (5, 3)" in caplog.text
 
 
-def test_a_constant_that_differs_in_the_file_is_reported(tmp_path, caplog):
+def test_a_constant_that_differs_in_the_file_is_refused(tmp_path):
     net = build_normalized()
     net.register_buffer("order", torch.arange(3))
     torch.save(net.state_dict(), tmp_path / "same.pt")
     torch.save(net.state_dict() | {"order": torch.tensor([2, 1, 0])}, tmp_path / "other.pt")
     fit(net, weights=tmp_path / "same.pt")
-    assert "load_state_dict" not in caplog.text
-    fit(net, weights=tmp_path / "other.pt")
-    assert "other values for order" in caplog.text
+    with pytest.raises(ConfigError, match="other values for order"):
+        fit(net, weights=tmp_path / "other.pt")
 
 
 class Payload:

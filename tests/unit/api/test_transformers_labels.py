@@ -50,7 +50,7 @@ def fit(rows, *arguments, **options):
         (NAMES, NAMES, NAMES, False),
         (NAMES, NAMES[:2], NAMES, False),
         (PLACEHOLDERS, NAMES, tuple(sorted(NAMES)), False),
-        (("c", "b", "card"), NAMES, tuple(sorted(NAMES)), True),
+        (("c", "b", "a"), NAMES, tuple(sorted(NAMES)), True),
     ],
 )
 def test_classes_and_the_copy_agree(names, labels, expected, warns, caplog):
@@ -59,7 +59,18 @@ def test_classes_and_the_copy_agree(names, labels, expected, warns, caplog):
     config = model.to_torch().config
     assert model.classes == tuple(config.id2label.values()) == tuple(config.label2id) == expected
     assert tuple(module.config.id2label.values()) == names
-    assert ("label2id" in caplog.text, "id2label" in caplog.text) == (warns, warns)
+    assert ("id2label" in caplog.text) == warns
+
+
+def test_labels_match_in_any_case_and_never_move_to_another_output():
+    rows = {"x": X, "y": list(NAMES) * 8}
+    assert fit(rows, Named(tuple(map(str.upper, NAMES))), label="y").classes == NAMES
+    module = Named(("c", "b", min(NAMES)))
+    order = [*sorted(NAMES)[1:], min(NAMES)]
+    with pytest.raises(sparkdl.errors.ConfigError) as error:
+        fit(rows, module, label="y")
+    assert f"classes={order}" in str(error.value)
+    assert list(fit(rows, module, label="y", classes=order).classes) == order
 
 
 @pytest.mark.parametrize("call", [{"label": "y"}, {"spec": DataSpec("x", "y")}])
@@ -121,7 +132,9 @@ def test_the_short_call_prefers_the_own_loss(power, loss, expected):
 
 def test_sample_weights_rule_out_an_own_loss_of_the_whole_batch():
     rows = {"x": X, "y": np.linspace(0, 1, 24), "w": [1.0, 2.0] * 12}
-    assert fit(rows, OwnLoss(3), {"weight": "w"}, label="y").model.loss == nn.MSE()
+    with pytest.raises(sparkdl.errors.ConfigError, match="one value per row"):
+        fit(rows, OwnLoss(3), {"weight": "w"}, label="y")
+    assert fit(rows, OwnLoss(3), {"weight": "w"}, label="y", loss="mse").model.loss == nn.MSE()
 
 
 @pytest.mark.parametrize(("more", "expected"), [([], nn.GraphLoss), (["loss.name=mse"], nn.MSE)])

@@ -271,16 +271,16 @@ def overwrite_center(m, x):
         (lambda m, x: x * np.random.beta(1, 1), "np.random"),  # noqa: NPY002
         (count_steps, "attribute step"),
         (average_inputs, "attribute center"),
-        (overwrite_center, None),
     ],
 )
-def test_python_state_that_the_graph_freezes_is_reported(function, message, caplog):
+def test_python_state_that_the_graph_freezes_is_refused(function, message):
     module = Module(function)
     module.step = 0
     module.center = torch.zeros(3)
+    with pytest.raises(ValueError, match=message):
+        nn.from_torch(module, torch.zeros(2, 3))
+    module.function = overwrite_center
     nn.from_torch(module, torch.zeros(2, 3))
-    warnings = [record.getMessage() for record in caplog.records if record.name.startswith("sparkdl")]
-    assert [message in text for text in warnings] == ([True] if message else [])
 
 
 @pytest.mark.parametrize("is_trained", [False, True])

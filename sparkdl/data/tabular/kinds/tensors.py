@@ -34,11 +34,13 @@ class Tensor(Kind):
         shape: Shape of one row's value. Nested lists must have this shape, and flat arrays as many elements.
         dtype: Type of the values. Integers must be at most 2**53 in magnitude.
         allow_nan: Pass missing floats on as NaN, for a network that handles them, such as a tree model.
+        rounds_integers: Round the integers that float32 cannot hold. Otherwise they are invalid.
     """
 
     shape: tuple[int, ...] = ()
     dtype: Literal["float32", "float64", "int64", "bool"] = "float32"
     allow_nan: bool = field(default=False, kw_only=True)
+    rounds_integers: bool = field(default=True, kw_only=True)
 
     noun = "number"
 
@@ -75,7 +77,10 @@ class Tensor(Kind):
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
         read = _read_vectors if is_ml_vector_type(values.type) else partial(_read_arrays, allow_nan=self.allow_nan)
         x = read(column.name, _bytes_to_lists(values), self.shape, problems)
-        for reason, is_wrong in self._find_wrong_values(x).items():
+        wrong = self._find_wrong_values(x)
+        if not self.rounds_integers and pa.types.is_integer(values.type):
+            wrong["too large for float32 (pass example=... to from_pretrained)"] = x != x.astype(np.float32)
+        for reason, is_wrong in wrong.items():
             if is_wrong.any():
                 problems.add(column.name, reason, np.flatnonzero(is_wrong.any(axis=1)), x[is_wrong][0])
                 x = np.where(is_wrong, 0, x)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from typing import Any
 
@@ -10,12 +9,11 @@ from sparkdl._base.text import format_names
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
+from sparkdl.errors import ConfigError
 from sparkdl.fitting.guesses.label_reading import resolve_multilabel_target
 from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import takes_classes
-
-log = logging.getLogger(__name__)
 
 
 def follow_label_names(
@@ -23,8 +21,11 @@ def follow_label_names(
 ) -> tuple[DataSpec, tuple[str, ...] | None]:
     """Order the labels as in a transformers module's `label2id`, whose keys are `names`. Return (spec, classes).
 
-    For a multi-label target, `names` become the spec's tags. Otherwise they are returned as the classes. If the data
-    has a label outside `names`, log a warning and return the unchanged spec and None.
+    For a multi-label target, `names` become the spec's tags. Otherwise they are returned as the classes. The letter
+    case is that of the data. If the data has a label outside `names`, return the unchanged spec and None.
+
+    Raises:
+        ConfigError: If sorting such labels would give one of the module's classes another output.
     """
     if spec.tags or not spec.reading.follows_modules:
         return spec, None
@@ -33,12 +34,16 @@ def follow_label_names(
     if not found and takes_classes(loss):
         for batch in open_source(data).select(spec).iterate_distinct(spec.label_columns, MAX_TEXT_LABELS):
             found.update(map(normalize_string, batch))
-    if unknown := sorted(found - {*names, *spec.missing}):
-        log.warning(
-            "the module's label2id has %s, but not %s, so the labels are numbered in sorted order. To keep what its "
-            "output layer has learned, spell them alike",
-            format_names(names),
-            format_names(unknown),
+    spellings = {label.casefold(): label for label in sorted(found - {*names, *spec.missing})}
+    names = tuple(name if name in found else spellings.pop(name.casefold(), name) for name in names)
+    unknown = sorted(found - {*names, *spec.missing})
+    labels = sorted(found - {*spec.missing})
+    if unknown and any(names.index(label) != i for i, label in enumerate(labels) if label in names):
+        others = iter(unknown)
+        order = [label for name in names if (label := name if name in found else next(others, None))] + [*others]
+        raise ConfigError(
+            f"The module's label2id has {format_names(names)}, but not {format_names(unknown)}. Give the labels in "
+            f"the order of its outputs, as in {'tags' if tagged.tags else 'classes'}={order}."
         )
     if unknown or not found:
         return spec, None

@@ -263,13 +263,14 @@ def _adapt_to_graph(
     _check_loss(loss, spec, graph)
     if not is_foreign_loss(given):
         _check_final_activation(settings.net, loss)
-    _warn_of_padded_labels(loss, features, labels)
+    _check_label_lengths(loss, features, labels)
     if imported is not None:
         imported.attach_loss(given, loss)
         if isinstance(loss, GraphLoss) and loss.link == "last_softmax":
             loss = replace(loss, class_names=imported.label_names)
         elif imported.label_names and classes is None and [column.element for column in labels] == ["string"]:
             spec, classes = follow_label_names(data, spec, loss, imported.label_names)
+            imported.label_names = classes or imported.label_names  # in the letter case of the data
         graph, settings = _complete_import(imported, data, spec, settings, features)
     if loss is None:
         _check_default_loss(graph)
@@ -307,12 +308,11 @@ def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Colum
     return features, targets
 
 
-def _warn_of_padded_labels(loss: Loss | None, features: Sequence[Column], labels: Sequence[Column]) -> None:
+def _check_label_lengths(loss: Loss | None, features: Sequence[Column], labels: Sequence[Column]) -> None:
     if getattr(loss, "pads_targets", False) and all(labels[0].lengths != column.lengths for column in features):
-        log.warning(
-            "the lists in %r differ in length from those of the features, and are padded with -100 at the end. Give "
-            "each position a label, and -100 to those that have none",
-            labels[0].name,
+        raise ConfigError(
+            f"Each position needs one label, but the lists in {labels[0].name!r} differ in length from those of the "
+            "features. Give -100 to the positions that have none."
         )
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import glob
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.nn import OperatorGraph
+from sparkdl.nn import Model, OperatorGraph
 from sparkdl.nn.operators.guards import ROWS, Guard
 from sparkdl.nn.operators.program import iter_references, remove_unused_steps
 from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
@@ -21,7 +21,7 @@ from sparkdl.train.config import Training
 log = logging.getLogger(__name__)
 
 MAX_DIFFERENCE = 0.01  # of the gradient, or of a float buffer's change
-REMEDY = "train on one worker without microbatches, or set training.virtual_workers for fixed groups of rows"
+REMEDY = "Set workers=1, or training.virtual_workers for groups of rows that are the same on any cluster"
 
 
 def verify_and_adapt(
@@ -30,29 +30,60 @@ def verify_and_adapt(
     """Verify an `ImportedModule`. Return the fit without the harmful divisions of a minibatch that nobody asked for.
 
     Raises:
-        ConfigError: If the import differs from the module, or the parts of a minibatch would corrupt a buffer.
+        ConfigError: If the import differs from the module.
     """
     from sparkdl.nn.torch.splitting import Split
 
     training = fit_spec.training
     rows = min(training.batch_size, fit_spec.info.train_rows)
-    is_new = module.differences is None
     module.verify(fit_spec.model.loss, read_rows, Split(rows, _count_parts(training, workers, rows)))
     if (found := module.differences) is None:
         return fit_spec
     graph = module.graph
-    integers = {v.name for v in graph.variables if not v.dtype.startswith(("float", "double"))}
-    buffers = {n: error for n, error in found.buffers.items() if error > MAX_DIFFERENCE * (n not in integers)}
+    buffers = _list_wrong_buffers(module)
     relates_rows = bool(found.outputs or buffers or _find_changing_test(graph, range(2, rows + 1)))
     if relates_rows or found.gradient > MAX_DIFFERENCE:
         training = replace(training, microbatch_size=given.microbatch_size)
-    parts = _count_parts(training, workers, rows)
-    if is_new and parts > 1:
-        _warn_of_difference(found.outputs, found.gradient, parts)
-        _warn_of_other_branch(graph, rows, parts)
-    if is_new and parts * training.accumulate > 1:
-        _object_to_buffers(graph, buffers, integers)
     return replace(fit_spec, training=training, is_divisible=not relates_rows)
+
+
+def check_division(module: Any, fit_spec: FitSpec, workers: int) -> None:
+    """Raise ConfigError if a verified module would train differently on parts of a minibatch than on the whole.
+
+    Virtual workers and microbatches are groups of rows that the user has chosen, so only buffers object to them.
+    """
+    if module.differences is None:
+        return
+    training = fit_spec.training
+    rows = min(training.batch_size, fit_spec.info.train_rows)
+    parts = _count_parts(training, workers, rows)
+    if parts * training.accumulate > 1 and (buffers := _list_wrong_buffers(module)):
+        raise ConfigError(
+            f"A buffer must be combined over a minibatch, but the change of the buffer {buffers[0]} is neither the "
+            "mean nor the sum of those from the parts of a step. Set workers=1, without microbatches or accumulation."
+        )
+    if workers == 1 or training.virtual_workers is not None:
+        return
+    outputs, gradient, _ = module.differences
+    test = _find_changing_test(module.graph, (rows, max(1, rows // parts), math.ceil(rows / parts)))
+    if test is not None:
+        problem = f"the module tests the batch size, and would see about {math.ceil(rows / parts)} of {rows} rows"
+    elif outputs:
+        problem = (
+            f"the module relates the rows of a minibatch, and splitting changes its outputs by {100 * outputs:.3g} %"
+        )
+    elif gradient > MAX_DIFFERENCE:
+        problem = f"the loss is not one mean over rows, and splitting changes its gradient by {100 * gradient:.0f} %"
+    else:
+        return
+    raise ConfigError(f"{workers} workers must train like one, but {problem}. {REMEDY}{test.location if test else '.'}")
+
+
+def stop_padding(model: Model) -> Model:
+    """Return the model for scoring, in which no list is padded to the length of another row."""
+    if isinstance(net := model.net, OperatorGraph) and net.pads_inputs:
+        return replace(model, net=replace(net, groups_by_length=True))
+    return model
 
 
 def check_buffer_rules(graph: OperatorGraph, strategy: Strategy, workers: int) -> None:
@@ -105,47 +136,10 @@ def _find_changing_test(graph: OperatorGraph, sizes: Sequence[int]) -> Guard | N
     return None
 
 
-def _warn_of_other_branch(graph: OperatorGraph, rows: int, parts: int) -> None:
-    sizes = (rows, max(1, rows // parts), math.ceil(rows / parts))
-    if (test := _find_changing_test(graph, sizes)) is not None:
-        log.warning(
-            "the module tests the batch size, and sees about %d of a minibatch's %d rows in each forward pass. Unless "
-            "this is intended, %s%s",
-            sizes[-1],
-            rows,
-            REMEDY,
-            test.location,
-        )
-
-
-def _warn_of_difference(outputs: float, gradient: float, parts: int) -> None:
-    if outputs:
-        log.warning(
-            "the module relates the rows of a minibatch, of which each of %d forward passes sees only a part. On the "
-            "first rows, that changes its outputs by %.3g %%. Unless this is intended, %s",
-            parts,
-            100 * outputs,
-            REMEDY,
-        )
-    elif gradient > MAX_DIFFERENCE:
-        log.warning(
-            "the loss is not one mean over rows or tokens, so splitting a minibatch among workers or microbatches "
-            "changes its gradient (by %.0f %% on the first rows). Write it as one sum divided by one count, as in "
-            "total / mask.sum(), or %s",
-            100 * gradient,
-            REMEDY,
-        )
-
-
-def _object_to_buffers(graph: OperatorGraph, errors: Mapping[str, float], integers: set[str]) -> None:
-    """Refuse to average an integer that the outputs depend on, and warn of any other buffer in `errors`."""
-    read = _list_read_variables(graph)
-    for name, error in errors.items():
-        problem = f"the change of the buffer {name} is neither the mean nor the sum of those from the parts of a step"
-        remedy = "Train on one worker without microbatches or accumulation"
-        if name in integers and name in read:
-            raise ConfigError(f"A buffer must be combined over a minibatch, but {problem}. {remedy}.")
-        log.warning("%s, and is off by %.0f %% on the first rows. %s", problem, 100 * error, remedy)
+def _list_wrong_buffers(module: Any) -> list[str]:
+    """List the buffers whose changes from the parts of a minibatch do not combine to that from the whole."""
+    integers = {v.name for v in module.graph.variables if not v.dtype.startswith(("float", "double"))}
+    return [n for n, error in module.differences.buffers.items() if error > MAX_DIFFERENCE * (n not in integers)]
 
 
 def _list_read_variables(graph: OperatorGraph) -> set[str]:

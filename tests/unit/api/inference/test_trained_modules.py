@@ -12,7 +12,7 @@ from PIL import Image
 import sparkdl
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.cli.commands import predict
-from sparkdl.data import PaddedTensor, Tensor
+from sparkdl.data import PaddedTensor
 from sparkdl.data.row_cost import estimate_row_cost
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, SparkdlError
 from sparkdl.serve.models import load_version
@@ -144,23 +144,27 @@ def test_each_list_gets_the_outputs_that_it_has_alone(options, tmp_path):
     assert_close(sparkdl.load(tmp_path / "model").predict(IDS), expected)
 
 
-def test_rows_that_affect_each_other_cause_a_warning(caplog):
-    sparkdl.from_pretrained(Reader(batch_first=False), "ids", example=np.ones((2, 5), int))
-    assert "batch_first" in list_warnings(caplog)
+def test_rows_that_affect_each_other_are_refused():
+    with pytest.raises(ValueError, match="batch_first"):
+        sparkdl.from_pretrained(Reader(batch_first=False), "ids", example=np.ones((2, 5), int))
 
 
-def test_large_ids_that_a_module_casts_itself_need_an_example(caplog):
+def test_large_integers_are_exact_or_need_an_example():
     class Hashed(nn.Module):
         def forward(self, user):
             return (user.long() % 10).float()
 
+    class Remainder(nn.Module):
+        def forward(self, user):
+            return (user % 10).float()
+
     rows = {"user": [2**30 + 1, 3]}
-    assert_close(sparkdl.from_pretrained(Hashed(), "user", example=rows).predict(rows), [[5], [3]])
-    assert not list_warnings(caplog)
-    sparkdl.from_pretrained(Hashed(), "user", spec={"columns": {"user": Tensor(dtype="int64")}})
-    assert not list_warnings(caplog)
-    sparkdl.from_pretrained(Hashed(), "user")
-    assert "example=" in list_warnings(caplog)
+    assert_close(sparkdl.from_pretrained(Hashed(), "user").predict(rows), [[5], [3]])
+    assert_close(sparkdl.from_pretrained(Remainder(), "user", example=rows).predict(rows), [[5], [3]])
+    guessed = sparkdl.from_pretrained(Remainder(), "user")
+    assert_close(guessed.predict(np.array([12.5, 3])), [[2.5], [3]])
+    with pytest.raises(DataError, match="example="):
+        guessed.predict(rows)
 
 
 def test_photos_are_resized_and_cropped_as_by_torchvision(tmp_path, caplog):
@@ -180,8 +184,12 @@ def test_photos_are_resized_and_cropped_as_by_torchvision(tmp_path, caplog):
     rows = pd.DataFrame({"photo": files, "label": [[0.0, 1.0, 2.0]] * 4})
     tuned = sparkdl.fit(rows, weights=tmp_path / "0", **UNCHANGED)
     assert_close(tuned.predict(rows), run(module, pixels))
-    unscaled = sparkdl.from_pretrained(path, "photo", spec={"image": "encoded"})
-    assert "data.scale = 1 / 255" in list_warnings(caplog)
+    implied = sparkdl.DataSpec("photo", "label", shape=(14, 14, 3), crop_fraction=14 / 16, mean=spec.mean, std=spec.std)
+    assert_close(sparkdl.from_pretrained(module, implied).predict(rows), run(module, pixels))
+    assert_close(sparkdl.fit(rows, module, implied, loss="mse", **UNCHANGED).predict(rows), run(module, pixels))
+    with pytest.raises(ConfigError, match='"scale": 1 / 255'):
+        sparkdl.from_pretrained(path, "photo", spec={"image": "encoded"})
+    unscaled = sparkdl.from_pretrained(path, "photo", spec={"image": "encoded", "scale": 1})
     with pytest.raises(DataError, match="resize"):
         unscaled.predict({"photo": files})
 
@@ -216,13 +224,13 @@ def test_one_channel_becomes_masks_of_two_classes(has_sigmoid, is_onnx, tmp_path
     assert_close(sparkdl.fit(rows, weights=model, **UNCHANGED).predict(rows), model.predict(rows))
 
 
-def test_bytes_with_a_mean_for_the_unit_range_cause_a_warning(caplog):
-    spec = {"mean": [0.13], "std": [0.31]}
-    sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec, example=X)
-    sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec | {"scale": 1}, example=np.ones((2, 4), np.uint8))
-    assert not list_warnings(caplog)
-    sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec, example=np.ones((2, 4), np.uint8))
-    assert "data.scale = 1 / 255" in list_warnings(caplog)
+def test_a_mean_for_the_unit_range_implies_the_scale_of_bytes():
+    def find_scale(example, **options):
+        spec = {"mean": [0.13], "std": [0.31], **options}
+        return sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec, example=example).data.preprocess.scale
+
+    pixels = np.ones((2, 4), np.uint8)
+    assert (find_scale(X), find_scale(pixels, scale=1), find_scale(pixels)) == (1, 1, 1 / 255)
 
 
 def test_a_final_activation_of_an_onnx_file_is_never_replaced(tmp_path):
@@ -497,7 +505,7 @@ def test_refusals_name_the_cause_and_the_remedy(tmp_path):
         (linear, {"classes": [0, 1, 2], "spec": {"task": "regression"}}, "got 'regression'"),
         (linear, {"classes": [0, 1, 2], "spec": {"task": "anomaly"}}, "got 'anomaly'"),
         (linear, {"spec": {"task": "classification"}}, "classes=.*got 'classification'"),
-        (nn.Conv2d(3, 1, 1), {"classes": [1], "spec": {"shape": (2, 2, 3)}}, "1 classes"),
+        (nn.Conv2d(3, 1, 1), {"classes": [1], "spec": {"shape": (2, 2, 3), "scale": 1}}, "1 classes"),
         (linear, {"max_length": 8}, "max_length"),
         ("some/name", {"classes": ["a", "b"]}, "classes needs"),
     ]:
