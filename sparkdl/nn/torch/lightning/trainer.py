@@ -66,7 +66,8 @@ def create_view(module: Any) -> Any:
         "current_epoch": property(lambda _: trainer.current_epoch),
         "global_step": property(lambda _: trainer.global_step),
         "log": lambda _, name, value, *args, **kwargs: trainer.logged.update({name: value}),
-        "log_dict": lambda _, dictionary, *args, **kwargs: trainer.logged.update(dictionary.items()),
+        # A muted metric returns NaN in place of its dict.
+        "log_dict": lambda _, dictionary, *args, **kwargs: trainer.logged.update(getattr(dictionary, "items", list)()),
         "print": lambda *_, **__: None,
         **{name: mock.MagicMock() for name in ("logger", "loggers", "optimizers", "lr_schedulers")},
     }
