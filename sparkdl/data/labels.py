@@ -46,6 +46,14 @@ def merge_spellings(rows_per_label: Mapping[Any, int]) -> dict[Any, int]:
     return dict(merged)
 
 
+def drop_spellings(labels: Iterable[Any]) -> tuple[Any, ...]:
+    """Return the distinct labels in their order, with only the first of spellings such as "Yes" and "yes "."""
+    labels = list(labels)
+    keys = _fold_spellings(labels) if all(isinstance(label, str) for label in labels) else labels
+    first: dict[Any, Any] = {}
+    return tuple(dict.fromkeys(first.setdefault(key, label) for key, label in zip(keys, labels, strict=True)))
+
+
 def find_label_typos(rows_per_label: Mapping[Any, int]) -> Iterator[str]:
     """Yield a warning for each label that looks misspelled. `rows_per_label` maps each label to its row count."""
     texts = {label: count for label, count in rows_per_label.items() if isinstance(label, str)}

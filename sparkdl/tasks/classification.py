@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
-from sparkdl.data.labels import LabelMap
+from sparkdl.data.labels import LabelMap, drop_spellings
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.nn import Focal, Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -76,14 +76,17 @@ class Classification(Task):
         return index, index < len(data.classes)
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        classes = dict.fromkeys(label for data in datasets for label in data.classes)
-        return replace(super().merge_targets(datasets), labels=LabelMap(tuple(classes)))
+        first = super().merge_targets(datasets)
+        classes = tuple(dict.fromkeys(label for data in datasets for label in data.classes))
+        is_exact = first.spec.label in first.spec.text or all(len(data.classes) == len(classes) for data in datasets)
+        return replace(first, labels=LabelMap(classes if is_exact else drop_spellings(classes)))
 
     def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
         if own.classes == merged.classes or z.shape[-1] == 1:
             return z
         wide = np.full((*z.shape[:-1], len(merged.classes)), ABSENT_CLASS_LOGIT, z.dtype)
-        wide[..., [merged.classes.index(label) for label in own.classes]] = z
+        for source, target in enumerate(LabelMap(merged.classes).encode(np.array(own.classes))):
+            wide[..., target] = np.logaddexp(wide[..., target], z[..., source])  # several spellings are one class
         return wide
 
     def build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:

@@ -17,6 +17,7 @@ from sparkdl.api.inspection.evaluate import MAX_UNSEEN_CLASSES, drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.dashboard.card import render_comparison
+from sparkdl.data.labels import drop_spellings
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
@@ -145,7 +146,7 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     notes = [f"{unknown:,} rows count as errors, because no model knows their label."] if unknown else []
     notes += [f"{metric.name} is left out, because it is a function. Call evaluate." for metric in functions]
     for name, model in named.items():
-        if lacked := [str(each) for each in classes if each not in model.classes]:
+        if lacked := [str(each) for each in drop_spellings((*model.classes, *classes)) if each not in model.classes]:
             notes.append(f"{name} lacks the classes {format_names(lacked)}, so any rows of those count as its errors.")
     return Comparison(int(buckets[0, :, 2].sum()), metrics, differences, per_class, tuple(notes))
 
@@ -173,7 +174,8 @@ def _check_comparable(first: TrainedModel, model: TrainedModel) -> None:
     if not (task.needs_label_column or task.primary_metric.name == "perplexity"):
         raise ConfigError(f"compare needs a label column or answers; got the task {task.name!r}. Call evaluate.")
     goals = [(m.bound_task.name, m.targets, m.bound_task.describe_view(m.data)) for m in (first, model)]
-    if goals[0] != goals[1] or (model.classes and {*model.classes}.isdisjoint(first.classes)):
+    own, other = drop_spellings(first.classes), drop_spellings(model.classes)
+    if goals[0] != goals[1] or (other and len(drop_spellings(own + other)) == len(own + other)):
         got = " and ".join(
             f"{m.bound_task.name} {list(m.classes or m.targets)[:5] or ''}".strip() for m in (first, model)
         )

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from sklearn import metrics
 
@@ -16,6 +17,7 @@ from sparkdl.__main__ import main
 from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.data.labels import LabelMap
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.tasks.label_reader import LabelReader
 from tests.support.browser import opened
 from tests.support.pretrained import WORDS, write_classifier
 from tests.support.task_cases import CASES
@@ -125,13 +127,13 @@ def test_few_rows_give_no_finding(models):
 
 def test_models_and_rows_that_cannot_be_compared_are_refused(models):
     weak = models["weak"]
-    renamed = fit(("x",), rows=TRAIN.assign(y=TRAIN.y.str.upper()))
+    renamed = fit(("x",), rows=TRAIN.assign(y=TRAIN.y + "2"))
     regressors = [fit(("x",), "value"), fit(("x",), "z")]
     for given, pattern in (
         ([weak], "two or more"),
         ("folder", "two or more"),
         ([weak, regressors[0]], "classification .* and regression"),
-        ([weak, renamed], "'mid'.*'MID'"),
+        ([weak, renamed], "'mid'.*'mid2'"),
         (regressors, r"\['value', 'z'\].*label"),
     ):
         with pytest.raises(ConfigError, match=pattern):
@@ -232,3 +234,17 @@ def test_confusion_matrix_with_ten_long_names_fits_its_panel(tmp_path):
     page = re.sub("<meta http-equiv.*", "", page).replace("</body>", f"<script>{measure}</script></body>")
     for width in (900, 1280):  # the panel spans the page, or half of it
         assert "<title>overflow 0, 0 tags</title>" in opened(page, tmp_path, width)
+
+
+def test_spellings_of_a_class_are_matched_as_in_evaluate():
+    def make_rows(*labels):
+        return pa.table({"x": np.linspace(-1, 1, 60), "y": np.repeat(labels, 30)})
+
+    models = [sparkdl.fit(make_rows(*labels), "mlp", label="y") for labels in (("No", "Yes"), ("no", "yes"))]
+    rows = make_rows("NO ", "Yes")
+    comparison = sparkdl.compare(models, rows)
+    accuracies = [metrics["accuracy"] for metrics in comparison.metrics.values()]
+    assert accuracies == pytest.approx([model.evaluate(rows)["accuracy"] for model in models])
+    assert min(accuracies) > 0.8
+    assert not comparison.notes
+    assert LabelReader.from_training_data(models[0].bound_task, models[0].data).read(rows.select(["y"])).is_known.all()
