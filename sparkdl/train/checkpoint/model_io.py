@@ -58,7 +58,7 @@ FILES = MODEL_FILES
 MAX_NET_CHARS = 1 << 20  # enough for thousands of layers
 MAX_HISTORY_BYTES = 1 << 30
 HEADER_BYTES = 100_000_000  # maximum size of a safetensors header
-MAX_ERROR_CHARS = 400
+MAX_ERROR_CHARS = 600
 READ_ATTEMPTS = 3  # another process may be replacing the folder
 
 CustomLayers = Mapping[str, type[Layer]] | Sequence[type[Layer]] | None

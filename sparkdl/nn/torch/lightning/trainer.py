@@ -29,7 +29,7 @@ class Counters(NamedTuple):
     num_training_batches: int = ASSUMED_STEPS_PER_EPOCH
 
 
-class Trainer(SimpleNamespace):
+class TrainerStandIn(SimpleNamespace):
     """Stands in for Lightning's `Trainer`. `is_counter_read` becomes true when a counter or a length is read."""
 
     counters = Counters()
@@ -52,7 +52,7 @@ def create_view(module: Any) -> Any:
 
     What the proxy logs goes to the dict `trainer.logged`.
     """
-    trainer = Trainer(
+    trainer = TrainerStandIn(
         datamodule=SimpleNamespace(train_dataloader=lambda: trainer.train_dataloader),
         logged={},
         **dict.fromkeys(("model", "lightning_module"), module),

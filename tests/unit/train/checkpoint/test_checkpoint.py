@@ -236,9 +236,9 @@ def fit(kept: CheckpointManager, epochs: int, steps: int) -> list[tuple[int, int
     run, saved = make_run(), []
     save = kept.save
 
-    def noted(run: TrainState) -> None:
+    def noted(run: TrainState, **options) -> None:
         saved.append((run.epoch, run.step))
-        save(run)
+        save(run, **options)
 
     kept.save = noted  # type: ignore[method-assign]
     for _ in range(epochs):
