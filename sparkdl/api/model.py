@@ -167,6 +167,9 @@ class TrainedModel:
             >>> model.predict([[-1.0]]).round().tolist()
             [[1.0, 0.0]]
         """
+        if self.data.spec.has_steps:
+            rows = convert_prediction_input(x, self.data)
+            return self.scorer.predict(rows) if isinstance(rows, np.ndarray) else self.scorer.predict_steps(rows)
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
             return self.scorer.predict_decoded(encoded)

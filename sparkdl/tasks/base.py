@@ -322,6 +322,13 @@ class Task(TaskLifecycle, ABC):
             )
         return replace(first, spec=replace(first.spec, tags=tags))
 
+    def divide_examples(self, examples: Any, data: DataInfo, out_shape: Shape) -> Any:
+        """Divide the examples that are too long for a trained network, so that evaluation reads all their steps.
+
+        :meta private:
+        """
+        return examples
+
     def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
         """Rearrange a model's outputs (N, ...) for the targets from `merge_targets`."""
         return z if own.spec.tags == merged.spec.tags else z[:, [own.spec.tags.index(tag) for tag in merged.spec.tags]]

@@ -152,6 +152,13 @@ class Decoder(ABC):
         """
         return self
 
+    def complete_predictions(self, y: Array) -> Array:
+        """Return the predictions of the bound rows, extended to the steps that the network has not read.
+
+        :meta private:
+        """
+        return y
+
     def with_predictor(self, predict: Callable[[pa.RecordBatch], Array]) -> Decoder:
         """Return a decoder that may call `predict` to score further rows, such as the windows of a long list.
 

@@ -50,6 +50,7 @@ class MlflowModel:
 
     def __init__(self, model: TrainedModel, *, opens_paths: bool = False) -> None:
         self.model = model
+        self._scorer = Scorer(model.model, model.params, model.data)
         self._task = get_task(model.data, model.model.loss)
         self.default_params = dict(self._task.request_params)
         spec = self._task.describe_input(model.data).spec or model.data.scoring_spec
@@ -88,22 +89,27 @@ class MlflowModel:
         is_in_udf = udf_type is not None
         is_tagging_udf = is_in_udf and model.data.spec.has_steps and not params.get("probability")
         if params.get("named") or is_tagging_udf:
-            scorer = Scorer(model.model, model.params, model.data)
-            named = predict_named_outputs(scorer, self._read_request(rows)).to_pandas()
+            named = predict_named_outputs(self._scorer, self._read_request(rows)).to_pandas()
             if is_tagging_udf:  # MLflow rejects a null list of structs
                 named["spans"] = [() if spans is None else spans for spans in named.get("spans", [None] * len(named))]
             _require_room(udf_type, named)
             return named if index is None else named.set_axis(index)  # so that pandas joins it to the right rows
-        if not model.classes or params.get("probability"):
+        is_custom = self._scorer.custom_label_type is not None
+        if not (model.classes or is_custom) or params.get("probability"):
             predictions = model.predict(rows)
             _require_room(udf_type, predictions)
             return predictions
-        labels = model.predict_labels(rows)
+        labels = self._decode_rows(rows) if is_custom else model.predict_labels(rows)
         if is_in_udf and labels.dtype == object and _choose_label_type(model) == "double":
             return labels.astype(np.float64)  # spark_udf rejects object arrays for numbers, and turns NaN into null
         if labels.dtype == object and udf_type == _choose_label_type(model):
             return _protect_nulls(labels)
         return labels
+
+    def _decode_rows(self, rows: Any) -> Array:
+        if isinstance(rows, np.ndarray):
+            return self._scorer.apply_to_preprocessed_rows(self._scorer.decode_prediction, rows)
+        return np.array(predict_named_outputs(self._scorer, self._read_request(rows))["prediction"].to_pylist(), object)
 
     def _read_request(self, rows: Any) -> Iterator[pa.RecordBatch]:
         info = self.model.data
@@ -147,8 +153,9 @@ def build_signature(model: TrainedModel) -> Any:
     from mlflow.types import schema as types
 
     prediction: Any = DataType[_choose_label_type(model)]
-    shape = Scorer(model.model, model.params, model.data)._decoder.shape
-    for _ in shape[:-1] if model.classes or shape == (1,) else shape:
+    scorer = Scorer(model.model, model.params, model.data)
+    shape = scorer._decoder.shape
+    for _ in shape[:-1] if model.classes or scorer.custom_label_type is not None or shape == (1,) else shape:
         prediction = types.Array(prediction)
     adapter = MlflowModel(model)
     response = adapter._task.list_response_types(prediction, types.AnyType())
@@ -260,5 +267,7 @@ def _choose_label_type(model: TrainedModel) -> str:
         return "long"
     if model.data.spec.has_answers:
         return "string"
+    if (custom := Scorer(model.model, model.params, model.data).custom_label_type) is not None:
+        return {pa.string(): "string", pa.bool_(): "boolean"}.get(custom, "double")
     names: dict[type, str] = {str: "string", bool: "boolean"}
     return names.get(type(model.classes[0]), "double") if model.classes else "double"

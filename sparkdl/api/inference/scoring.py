@@ -247,8 +247,32 @@ class Scorer:
     @cached_property
     def has_custom_decoder(self) -> bool:
         """Whether a custom task's own code turns the predicted values into the column "prediction"."""
+        return self._has_own_decode and not self.predicts_probabilities
+
+    @property
+    def _has_own_decode(self) -> bool:
         is_custom = not type(self._decoder).decode.__module__.startswith("sparkdl.")
-        return is_custom and not self.predicts_probabilities and self.data.spec.reading.applies_decoder
+        return is_custom and self.data.spec.reading.applies_decoder
+
+    @cached_property
+    def custom_label_type(self) -> pa.DataType | None:
+        """The type of a custom decoder's "prediction" if it is a class or a string, which `predict` cannot return."""
+        dtype = self._decoder.get_column_types(self.outputs).get("prediction") if self._has_own_decode else None
+        return dtype if self.classes or dtype == pa.string() else None
+
+    def decode_prediction(self, x: Array) -> Array:
+        """Return the decoder's column "prediction" for preprocessed inputs."""
+        z = self._compute_outputs(x)
+        return np.asarray(self._decoder.decode(z, self.model.loss.to_predictions(z), self.outputs)["prediction"])
+
+    def predict_steps(self, rows: Iterable[pa.RecordBatch]) -> Array:
+        """Predict a tagger's probabilities, also for the rows that have more steps than the network."""
+        chunks = []
+        for x, valid, batch, _ in self._preprocess_in_chunks(rows):
+            y = self._bind_decoder(batch, valid).complete_predictions(self.predict_preprocessed(x))
+            chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
+            chunks[-1][valid] = y
+        return concatenate_padded(chunks, np.nan) if chunks else self.predict(())
 
     def predict_decoded(self, x: Array) -> Array:
         """Predict like `predict_preprocessed`, but apply a custom decoder if its "prediction" holds numbers."""
@@ -299,7 +323,7 @@ class Scorer:
     def _apply_to_chunks(self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch]) -> Iterator[Array]:
         """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
         chunk = None
-        for x, valid, _, _ in self._preprocess_in_chunks(rows):
+        for x, valid, _, _ in self._preprocess_in_chunks(rows, reports_cuts=True):
             y = function(x)
             chunk = np.full((len(valid), *y.shape[1:]), np.nan, y.dtype)
             chunk[valid] = y
@@ -379,10 +403,13 @@ class Scorer:
                 masks[name] &= statistics.find_unseen(x, name)
         return masks
 
-    def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch], start: int = 0) -> Iterator[_Chunk]:
+    def _preprocess_in_chunks(
+        self, batches: Iterable[pa.RecordBatch], start: int = 0, *, reports_cuts: bool = False
+    ) -> Iterator[_Chunk]:
         """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time."""
         unseen = Counter[str]()
         missing = Counter[str]()
+        reports_cuts |= not self.data.spec.has_steps or self.model.net.has_varying_outputs  # no windows
         rows = 0
         for given in batches:
             spec = self.data.scoring_spec
@@ -390,7 +417,7 @@ class Scorer:
             packing = self.data.match_training_column_types(resolve_column_storage(spec, batch.schema))
             check_ml_attributes(batch, self.data, spec.required_columns)
             for part, ends_batch in self._divide_batch(batch):
-                packed, valid = features_to_array(part, packing, start + rows)
+                packed, valid = features_to_array(part, packing, start + rows, reports_cuts=reports_cuts)
                 if is_finished(self.data):  # which has never learned what a missing input means
                     has_input = np.any([part[name].is_valid() for name in spec.features], axis=0)
                     packed = packed[has_input[valid]]

@@ -74,6 +74,7 @@ def sum_over_data_shards(
         The sum of the results, the number of rows whose label the model lacks, and the description of the rows.
     """
     examples = scorer.bound_task.make_examples(data, scorer.data.evaluation_spec)
+    examples = scorer.bound_task.divide_examples(examples, scorer.data, scorer.model.out_shape)
     return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, max_size, workers)
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from sparkdl._base.inputs import BAG_ENTRY
+from sparkdl._base.inputs import BAG_ENTRY, concatenate_padded
 from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.tagging.sentences import join_word_rows
 from sparkdl.data import DataInfo
@@ -18,6 +20,7 @@ from sparkdl.data.conventions.tagged_words import read_words
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import measure_lists
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import TAGGING as NAME
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
@@ -27,6 +30,7 @@ from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.nn.zoo.sequence import keep_steps
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
+from sparkdl.tasks.groups import is_spark
 from sparkdl.tasks.lifecycle import Network, StoredClasses
 from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train import Metric
@@ -69,6 +73,18 @@ class Tagging(PositionClasses):
 
     def make_examples(self, data: Any, spec: DataSpec) -> Any:
         return join_word_rows(data, spec)
+
+    def divide_examples(self, examples: Any, data: DataInfo, out_shape: Shape) -> Any:
+        if isinstance(data.spec.columns.get(data.spec.features[0]), TaggedText):
+            return examples
+        rows = open_source(examples).read_for([data])
+        cut = partial(_cut_into_windows, data.spec, out_shape[0])
+        if not is_spark(rows):
+            return examples if (windows := cut(rows)) is rows else windows
+        from sparkdl.data.spark.columns import quote_column
+
+        rows = rows.select(*(quote_column(name).cast(kind) for name, kind in rows.dtypes))  # so that lists allow nulls
+        return rows.mapInArrow(lambda batches: map(cut, batches), rows.schema)
 
     def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
         inner, data = super().adapt_loss(loss, net, data)
@@ -113,6 +129,26 @@ class Tagging(PositionClasses):
         probabilities, actual, _ = PerStep().select_labeled(predicted, data.encode_stored_labels(y), None)
         summary = analyze_confusion(probabilities, actual, data.classes).summary
         return ErrorAnalysis(summary | {"unit": "steps"}, np.empty(0, np.intp), [])
+
+
+def _cut_into_windows(spec: DataSpec, width: int, rows: pa.Table | pa.RecordBatch) -> pa.Table | pa.RecordBatch:
+    """Replace each long row by the windows that `StepDecoder` scores. A step in two windows is labeled in the first."""
+    feature, label = spec.features[0], spec.label_name
+    has_lists = all(name in rows.column_names and is_list(rows[name].type) for name in (feature, label))
+    if not has_lists or (pc.max(pc.list_value_length(rows[feature])).as_py() or 0) <= width:
+        return rows
+    windows = []
+    for row in rows.to_pylist():
+        steps, tags = row[feature] or [], row[label] or []
+        if not width < len(steps) == len(tags):
+            windows.append(row)
+            continue
+        for start in range(0, len(steps), width):
+            end = min(start + width, len(steps))
+            repeated = [None] * (start + width - end)
+            windows.append(row | {feature: steps[end - width : end], label: repeated + tags[start:end]})
+    fields = (f.with_type(pa.list_(f.type.value_type)) if f.name in (feature, label) else f for f in rows.schema)
+    return type(rows).from_pylist(windows, pa.schema(fields))
 
 
 @dataclass(frozen=True)
@@ -165,6 +201,13 @@ class StepDecoder(Decoder):
                 isinstance(read_words(text), list) for text in self.rows.drop_null().to_pylist() or [""]
             )
         return np.fromiter(self._iter_spans(y) if is_raw_text else self._iter_tags(y), object, len(y))
+
+    def complete_predictions(self, y: Array) -> Array:
+        if self._text_kind is not None or self.rows is None or not is_list(self.rows.type) or not len(y):
+            return y
+        width = y.shape[1]
+        rows = [self._score_windows(i, width) if n > width else y[i] for i, n in enumerate(measure_lists(self.rows))]
+        return concatenate_padded([row[None] for row in rows], np.nan)
 
     def _iter_tags(self, y: Array) -> Iterator[list[Any]]:
         """Yield each row's tags. A row with more steps than the network is scored in windows."""

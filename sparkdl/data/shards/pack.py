@@ -137,13 +137,16 @@ def group_rows_by_shard(
         yield from _split_by_shard(pending)
 
 
-def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0) -> tuple[Array, Array]:
+def features_to_array(
+    batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0, *, reports_cuts: bool = True
+) -> tuple[Array, Array]:
     """Validate the feature columns of an Arrow batch and convert them to a NumPy array for prediction.
 
     Args:
         batch: N input rows.
         packing: How the columns are read and stored.
         start: Index of the first row, for messages.
+        reports_cuts: Whether to log the lists that are truncated.
 
     Returns:
         The features (M, *shape) of the valid rows in their storage dtype, and a mask (N,) that selects those rows.
@@ -159,6 +162,8 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
         x = attach_variable_length_bytes(x, payloads)
     else:
         x, field = read_columns_as_matrix(field, batch, problems)
+    if not reports_cuts:
+        problems.truncated.clear()
     stats = DatasetStats()
     stats.add_invalid_rows(problems)
     stats._log_notices(packing)

@@ -8,8 +8,10 @@ import sparkdl
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.tasks import register_task
+from sparkdl.tasks.classification import ClassDecoder, Classification
 from sparkdl.tasks.registry import TASKS, get_task
-from tests.support.rating_task import Rating
+from sparkdl.tracking.mlflow_pyfunc import MlflowModel
+from tests.support.rating_task import Rating, StarDecoder
 
 NAMES = ["segmentation", "tagging", "generation"]
 
@@ -63,3 +65,41 @@ def test_predict_applies_a_custom_decoder_and_onnx_refuses_it(tmp_path):
     assert model.predict({"x": 0.0}).tolist() == [stars[:1]]
     with pytest.raises(ConfigError, match="decoder of the task 'rating'"):
         model.save_onnx(tmp_path / "model.onnx")
+
+
+class Words(StarDecoder):
+    def get_column_types(self, outputs):
+        return {"prediction": pa.string()}
+
+    def decode(self, z, y, outputs):
+        return {"prediction": np.full(len(y), "some stars", object)}
+
+
+class Cautious(ClassDecoder):
+    def decode(self, z, y, outputs):
+        return super().decode(z, y, outputs) | {"prediction": np.full(len(y), "unsure", object)}
+
+
+class WordRating(Rating):
+    name = "word_rating"
+
+    def create_decoder(self, loss, data, shape):
+        return Words(shape)
+
+
+class Triage(Classification):
+    name = "triage"
+
+    def create_decoder(self, loss, data, shape):
+        return Cautious(shape, classes=data.classes)
+
+
+@pytest.mark.parametrize(
+    ("task", "labels", "expected"), [(WordRating, [1, 5], "some stars"), (Triage, ["a", "b"], "unsure")]
+)
+def test_mlflow_applies_a_decoder_of_strings_or_classes(task, labels, expected, monkeypatch):
+    monkeypatch.setitem(TASKS, task.name, task())
+    rows = pa.table({"x": np.arange(40.0), "y": labels * 20})
+    adapter = MlflowModel(sparkdl.fit(rows, "mlp", label="y", task=task.name, epochs=1, workers=1))
+    assert adapter.predict(rows.to_pandas()[:2]).tolist() == [expected] * 2
+    assert adapter.predict(np.zeros((2, 1))).tolist() == [expected] * 2

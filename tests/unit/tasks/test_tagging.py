@@ -2,6 +2,7 @@
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import sparkdl
@@ -274,3 +275,15 @@ def test_a_tagger_trains_and_scores_on_spark(spark):
     texts = spark.createDataFrame([("my card fee",), (None,)], "words string")
     found = texts.select(model.predict_udf("spans")("words").alias("spans")).selectExpr("spans.text")
     assert [row[0] for row in found.collect()] == [["card fee"], []]
+
+
+def test_predict_and_evaluate_read_every_step_of_a_long_row(caplog):
+    lists = [np.random.default_rng(i).integers(0, 5, 3 + i % 2) + 0.5 for i in range(60)]
+    rows = pa.table({"x": lists, "y": [["high" if n > 2 else "low" for n in each] for each in lists]})
+    model = sparkdl.fit(rows, "lstm_classifier", label="y", task="tagging", epochs=2, workers=1)
+    long = {"x": [np.concatenate(lists[:3]).tolist()]}
+    (tags,) = model.predict_labels(long)
+    assert np.array(model.classes)[model.predict(long)[0].argmax(axis=1)].tolist() == tags
+    labels = [*tags[:5], *({"high": "low", "low": "high"}[tag] for tag in tags[5:8]), *tags[8:]]
+    assert model.evaluate(pa.table(long | {"y": [labels]}))["accuracy"] == pytest.approx(0.7)
+    assert "truncated" not in caplog.text
