@@ -291,8 +291,9 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     if markers and (known is None or known.grows) and spec.reading.checks_labels:
         raise DataError(
             f"column {spec.label!r} must have a class in each row; got the missing-value marker "
-            f'{" and ".join(map(repr, markers))}. Drop such rows with data.handle_invalid = "skip". If it is a real '
-            f'class, set data.text = ["{spec.label}"].'
+            f'{" and ".join(map(repr, markers))}. To drop such rows, pass spec={{"handle_invalid": "skip"}} or --set '
+            f'data.handle_invalid=skip. If it is a real class, pass spec={{"text": ["{spec.label}"]}} or --set '
+            f"'data.text=[\"{spec.label}\"]'."
         )
     return ()
 

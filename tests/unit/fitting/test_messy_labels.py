@@ -118,7 +118,7 @@ def test_class_names_with_separators_are_no_tag_lists(labels):
 @pytest.mark.quick_sample
 def test_missing_markers_among_classes_are_skipped_or_refused(marker):
     rows = make_table(["yes", "no", marker] * 4)
-    with pytest.raises(DataError, match=r'missing-value marker.*handle_invalid.*data.text = \["y"\]'):
+    with pytest.raises(DataError, match=r'marker.*spec={"handle_invalid": "skip"}.*spec={"text": \["y"\]}'):
         read(rows)
     model = fit(rows, spec={"handle_invalid": "skip"})
     assert (model.classes, model.data.train_rows) == (("no", "yes"), 8)
@@ -127,7 +127,9 @@ def test_missing_markers_among_classes_are_skipped_or_refused(marker):
     assert marker in read(rows, defaults_version=2)[0].classes
 
 
-@pytest.mark.parametrize("classes", [("APAC", "EU", "NA"), ("Mild", "None", "Severe"), ("Ca", "K", "Na")])
+@pytest.mark.parametrize(
+    "classes", [("AS", "EU", "NA"), ("APAC", "EU", "NA"), ("Mild", "None", "Severe"), ("Ca", "K", "Na")]
+)
 def test_real_classes_that_look_missing_are_kept(classes, caplog):
     assert read(make_table(classes * 3), handle_invalid="skip")[0].classes == classes
     assert not list_warnings(caplog)
@@ -446,3 +448,29 @@ def test_a_fit_on_lists_of_zeros_and_ones_resumes(tmp_path):
     for epochs in (1, 2):
         model = sparkdl.fit(rows, "mlp", label="y", epochs=epochs, checkpoints=tmp_path)
     assert (model.bound_task.name, len(model.history)) == ("multilabel", 2)
+
+
+@pytest.mark.parametrize(
+    ("label", "feature", "has_classes"),
+    [
+        ("Species", "size", False),
+        ("lines_of_code", "size", False),
+        ("target", "review", False),
+        ("stop", "id", False),
+        ("category_id", "size", True),
+        ("Species", "is_bird", True),
+        ("target", "question", True),
+    ],
+)
+def test_a_trend_in_the_features_outweighs_the_name_of_an_integer_label(label, feature, has_classes):
+    rng = np.random.default_rng(0)
+    y = rng.integers(0, 40, 400)
+    features = {
+        "size": np.log(y + 5) + rng.normal(0, 0.1, 400),
+        "is_bird": y // 20,
+        "id": rng.permutation(40)[y],
+        "review": [f"{'good ' * (k // 4)}{'bad ' * (10 - k // 4)}thing{i}" for i, k in enumerate(y)],
+        "question": [f"how do I get topic{k} for case{i}" for i, k in enumerate(y)],
+    }
+    rows = pa.table({feature: features[feature], label: y})
+    assert bool(sparkdl.fit(rows, "mlp", label=label, epochs=1, workers=1).classes) == has_classes
