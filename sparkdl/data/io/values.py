@@ -1,6 +1,7 @@
 """Parsers for booleans, numbers and times that are written as text.
 
 A value format is a constant of this module, such as `DECIMAL_COMMA`, or a Java date pattern, such as "dd/MM/yyyy".
+A time format that ends in `ANY_ENDING` ignores the text after the time, such as the name of a zone.
 Models store these strings, so they must not change.
 """
 
@@ -17,6 +18,7 @@ DECIMAL_POINT, DECIMAL_COMMA = "decimal-point", "decimal-comma"  # both allow th
 ISO, DAY_FIRST, MONTH_FIRST, YEAR_FIRST = "iso", "day-first", "month-first", "year-first"
 NUMBER_FORMATS = (PLAIN, DECIMAL_POINT, DECIMAL_COMMA)
 TIME_FORMATS = (ISO, DAY_FIRST, MONTH_FIRST, YEAR_FIRST)
+ANY_ENDING = "*"
 
 # Missing values among numbers, booleans and times. A text column keeps these words.
 MISSING_MARKERS = (
@@ -61,6 +63,13 @@ _DATE_REGEXES = {
         rf"{_YEAR}[-/ ]{_MONTH_NAME}[-/ ]{_DAY}",
     ),
 }
+# With ANY_ENDING, these also become the usual clock: "at 9.28 p.m.", and the clock in "Sep 07 21:28:48 +0000 2019".
+_CLOCK_REWRITES = (
+    (r"(\d,?) at (\d)", r"\1 \2"),
+    (r"(\d,? (?:[01]?\d|2[0-3]))[.h]([0-5]\d)", r"\1:\2"),
+    (r"(?i)([ap])\.m\.", r"\1m"),
+    (r"^([A-Za-z ]+\d\d?)( \d\d:.*)( \d{4})$", r"\1\3\2"),
+)
 _JAVA_FIELDS = {
     "yyyy": _YEAR,
     "yy": r"(?P<year>\d\d)",
@@ -90,6 +99,11 @@ def date_pattern_to_regex(pattern: str) -> str | None:
     return regex if "<hour>" in regex else regex + _CLOCK
 
 
+def is_time_format(value_format: str) -> bool:
+    """Return whether a string is a named time format or a supported Java pattern."""
+    return value_format.removesuffix(ANY_ENDING) in TIME_FORMATS or date_pattern_to_regex(value_format) is not None
+
+
 def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
     """Parse trimmed strings into the narrowest Arrow type, or return None if any of them is in another format."""
     if value_format == BOOLEAN:
@@ -115,11 +129,15 @@ def normalize_number_or_date_strings(texts: pa.Array, value_format: str) -> pa.A
         regex = rf"^[+-]?((\d+|[1-9]\d?\d?({marks}\d{{3}})+)([{point}]\d*)?|[{point}]\d+)([eE][+-]?\d+)?$|^-?inf$"
         numbers = pc.replace_substring(pc.replace_substring_regex(texts, marks, ""), point, ".")
         return pc.if_else(pc.match_substring_regex(texts, regex), numbers, None)
+    ending = r"(?:[^\d:].*)?" if value_format.endswith(ANY_ENDING) else ""
+    value_format = value_format.removesuffix(ANY_ENDING)
+    for old, new in _CLOCK_REWRITES if ending else ():
+        texts = pc.replace_substring_regex(texts, old, new)
     with_clock = [date + _CLOCK for date in _DATE_REGEXES.get(value_format, ())]
     regexes = with_clock or [str(date_pattern_to_regex(value_format))]
     times = pa.nulls(len(texts), pa.string())
     for regex in regexes:
-        fields = pc.extract_regex(texts, f"(?i)^{regex}$")
+        fields = pc.extract_regex(texts, f"(?i)^{regex}{ending}$")
         if fields.null_count < len(fields):
             times = pc.coalesce(times, _regex_matches_to_iso8601(fields))
     return times

@@ -92,7 +92,9 @@ def select_features(
         else:
             features[column.name] = kind or {}
     if informative := {name: kind for name, kind in features.items() if name not in given.row_ids}:
-        skipped |= {name: "it identifies rows" for name in features if name not in informative}
+        for column in (column for column in columns if column.name in features.keys() - informative):
+            advice = f". If its words matter, pass spec={json.dumps({'columns': {column.name: 'text'}})}"
+            skipped[column.name] = "it identifies rows" + advice * is_text(column.type)
         features = informative
     for column in (column for column in columns if column.name in skipped):
         title = f"{column.name!r} ({column.type})"

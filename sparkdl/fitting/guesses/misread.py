@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter
 from collections.abc import Sequence
 
@@ -10,11 +11,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data import Category, Number, Time
 from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.quantities import count_quantities
-from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MONTHS, TIME_FORMATS
+from sparkdl.data.io.values import ANY_ENDING, DECIMAL_COMMA, DECIMAL_POINT, MONTHS, TIME_FORMATS
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.base import Kind, TableColumn
@@ -23,6 +25,8 @@ from sparkdl.data.tabular.string_columns import CODE, MAX_CODES, choose_amounts,
 from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.errors import DataError
 
+log = logging.getLogger(__name__)
+
 MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*"
 DATES = (
     r"\d{4}[-/.]\d\d?[-/.]\d\d?",
@@ -30,8 +34,9 @@ DATES = (
     r"\d\d?[-/]\d\d?[-/]\d\d",
     r"[0-3]\d\.[01]\d\.\d\d",
     rf"(\d\d?[-/ ]{MONTH}|{MONTH}[-/ ]\d\d?,?)[-/ ]\d\d(\d\d)?",
+    rf"{MONTH} +\d\d? \d\d:.* \d{{4}}",
 )
-DATE = rf"^({'|'.join(DATES)})([T ]|$)"
+DATE = rf"^([MTWFS][a-z]{{2}}([a-z]*day)?,? )?({'|'.join(DATES)})([T ,]|$)"
 SHORT_DATES = ("dd-MM-yy", "MM-dd-yy", "yy-MM-dd", "dd.MM.yy")
 FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
 # Versions, IP addresses, phone numbers, and codes such as V58.61 among the diagnoses 401.9 and 250.1.
@@ -76,15 +81,20 @@ def reread_strings(
 
 
 def _reread_dates(name: str, texts: pa.Array, adapts: bool) -> Kind | None:
-    readings = {each: _read_times(name, texts, each) for each in (*TIME_FORMATS, *SHORT_DATES)}
-    is_bad = {each: times == NO_TIME for each, times in readings.items()}
+    for ending in ("", ANY_ENDING):
+        readings = {each + ending: _read_times(name, texts, each + ending) for each in (*TIME_FORMATS, *SHORT_DATES)}
+        is_bad = {each: times == NO_TIME for each, times in readings.items()}
+        best = min(is_bad, key=lambda each: is_bad[each].sum())
+        if is_bad[best].mean() <= 1 - MIN_SHARE:
+            break
     if np.all([*is_bad.values()], axis=0).mean() > 1 - MIN_SHARE and not DATE_NAME.search(name):
         return None  # codes, such as 20-45-77
-    best = min(is_bad, key=lambda each: is_bad[each].sum())
     if is_bad[best].mean() > 1 - MIN_SHARE:
         raise _build_error(name, texts, "dates in mixed or unknown formats", [], is_bad[best])
     rivals = [e for e in readings if is_bad[e].sum() == is_bad[best].sum() and (readings[e] != readings[best]).any()]
     if adapts and not rivals:
+        if ending:
+            inform(log, "column %r is read as times. Any text after them, such as a zone name, is ignored", name)
         has_clock = (readings[best][~is_bad[best]] % DAY).any()
         return (Time() if has_clock else Time(("weekday", "yearday"))).with_format(best)
     options = [{"kind": "time", "format": each} for each in (best, *rivals)]

@@ -13,7 +13,7 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl.config.sections import DataConfig
-from sparkdl.data import Category, DataSpec, Time
+from sparkdl.data import Category, DataSpec, Text, Time
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.errors import DataError
@@ -120,6 +120,31 @@ def test_ambiguous_dates_need_the_format_that_the_error_offers():
     model = fit(columns, spec=day_first)
     np.testing.assert_array_equal(*model.predict({"d": ["01/03/2015", "2015-03-01"]}))
     assert fit(columns, spec={"columns": {"d": "category"}}).data.preprocess.column_kinds["d"] == Category()
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "%Y-%m-%d %H:%M:%S PST",
+        "%B %d, %Y at %I:%M%p",
+        "%d/%m/%Y %H.%M",
+        "%a %b %d %H:%M:%S +0000 %Y",
+        "%m/%d/%Y, %I:%M %p (Europe/Paris)",
+    ],
+)
+def test_dates_with_a_suffix_are_times(pattern):
+    times = pd.date_range("2019-09-07 21:28", periods=ROWS, freq="31h")
+    model = fit({"created": list(times.strftime(pattern)), "x": X})
+    assert isinstance(model.data.preprocess.column_kinds["created"], Time)
+    written, parsed = (model.predict(pd.DataFrame({"created": t, "x": X})) for t in (times.strftime(pattern), times))
+    np.testing.assert_array_equal(written, parsed)
+
+
+def test_distinct_titles_are_skipped_with_the_setting_that_reads_them(caplog):
+    columns = {"title": [f"{('shoe', 'hat')[i % 2]} {48213 + i}" for i in range(ROWS)], "x": X}
+    assert fit(columns).data.spec.features == ("x",)
+    spec = json.loads(re.search(r"identifies rows.*spec=(\{.*\})", caplog.text)[1])
+    assert isinstance(fit(columns, spec=spec).data.preprocess.column_kinds["title"], Text)
 
 
 def test_strays_do_not_turn_dates_and_amounts_into_categories():

@@ -18,7 +18,7 @@ from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import _standardize_strings, parse_times, record_unparsable_rows, trim_and_mask_missing
 from sparkdl.data.io.periods import find_period_starts
-from sparkdl.data.io.values import ISO, TIME_FORMATS, date_pattern_to_regex
+from sparkdl.data.io.values import ISO, TIME_FORMATS, is_time_format
 from sparkdl.data.io.zones import _attach_zone, normalize_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edges
@@ -53,7 +53,8 @@ class Time(Kind):
             the rank of its nearest end, and the "tabular" model marks the later ones. By default, the rank is added
             unless `parts` is customized.
         format: How strings write the times, besides ISO 8601: "day-first", "month-first", "year-first", or a Java
-            pattern such as "dd/MM/yyyy". It is detected for a column without a declared kind.
+            pattern such as "dd/MM/yyyy". A final "*", as in "iso*", ignores any text after the time. It is detected for
+            a column without a declared kind.
         period: The frequency of pandas periods, such as "M". A period is read as its start, and so is its ordinal,
             which is the integer that Spark reads from Parquet. It is detected for a column of periods.
     """
@@ -75,7 +76,7 @@ class Time(Kind):
         if unknown or not self.parts:
             raise InvalidValueError(f"Time(parts={self.parts!r}): parts must be among {', '.join(TIME_PARTS)}.")
         object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
-        if self.format not in ("", *TIME_FORMATS) and date_pattern_to_regex(self.format) is None:
+        if self.format and not is_time_format(self.format):
             raise InvalidValueError(
                 f"Time(format={self.format!r}): format must be one of {', '.join(TIME_FORMATS)}, or a Java pattern "
                 'with a year, a month and a day, such as "dd/MM/yyyy".'
@@ -112,8 +113,7 @@ class Time(Kind):
         return "time" if self.zone or trained is None else "clock"
 
     def with_format(self, value_format: str) -> Self:
-        applies = value_format in TIME_FORMATS or date_pattern_to_regex(value_format) is not None
-        return replace(self, format=value_format) if applies and not self.format else self
+        return replace(self, format=value_format) if is_time_format(value_format) and not self.format else self
 
     def inherit(self, trained: Self) -> Self:
         return replace(self, zone=self.zone or trained.zone, period=trained.period).with_format(trained.format)
