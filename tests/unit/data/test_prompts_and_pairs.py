@@ -167,9 +167,12 @@ def test_multi_hot_lists_give_a_probability_per_position(write, columns):
     assert type(model.model.loss).__name__ == "BinaryCrossEntropy"
 
 
-@pytest.mark.parametrize("labels", [[0, 1], ["negative", "positive"]])
-def test_another_spelling_of_the_classes_is_refused(labels, tmp_path):
+def test_class_numbers_are_refused_and_another_case_keeps_the_classes(tmp_path):
     model = sparkdl.fit(pd.DataFrame({"text": TEXTS, "y": ["NEGATIVE", "POSITIVE"] * 24}), BERT, label="y", **QUIET)
-    pd.DataFrame({"text": TEXTS, "y": labels * 24}).to_csv(tmp_path / "rows.csv", index=False)
+    pd.DataFrame({"text": TEXTS, "y": [0, 1] * 24}).to_csv(tmp_path / "rows.csv", index=False)
     with pytest.raises(DataError, match="to 'NEGATIVE'"):
         sparkdl.fit(tmp_path / "rows.csv", weights=model, **QUIET)
+    lower = pd.DataFrame({"text": TEXTS, "y": ["negative", "positive"] * 24})
+    tuned = sparkdl.fit(lower, weights=model, **QUIET)
+    assert tuned.classes == ("NEGATIVE", "POSITIVE")
+    assert tuned.evaluate(lower) == pytest.approx(tuned.evaluate(lower.assign(y=lower.y.str.upper())), rel=1e-5)

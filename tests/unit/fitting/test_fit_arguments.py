@@ -220,9 +220,9 @@ def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
 
 
 def test_common_mistakes_get_advice(tmp_path: Path) -> None:
-    """A label with a trailing period, a CSV file without a header, and inputs as PyTorch's Linear takes them."""
-    with pytest.raises(DataError, match=r"label 'yes\.' is not one of .* Did you mean 'yes'\?"):
-        LabelMap(("no", "yes")).encode(np.array(["yes."], object))
+    """A misspelled label, a CSV file without a header, and inputs as PyTorch's Linear takes them."""
+    with pytest.raises(DataError, match=r"label 'yess' is not one of .* Did you mean 'yes'\?"):
+        LabelMap(("no", "yes")).encode(np.array(["yess"], object))
     (tmp_path / "x.csv").write_text("1,2\n3,4\n")
     with pytest.raises(DataError, match=r"header to false"):
         sparkdl.fit(str(tmp_path / "x.csv"), nn.Dense(2), sparkdl.DataSpec(("a",), "b"))
