@@ -21,7 +21,7 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, imply_pixel_scale
 from sparkdl.data.stats._class_split import check_validation_classes, choose_moved_rows
 from sparkdl.data.stats._label_checks import check_class_labels
 from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invalid_rows, format_row_errors
@@ -100,6 +100,7 @@ def build_data_info(
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
+        spec = imply_pixel_scale(spec) if packing.features.dtype == "uint8" else spec
         preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)
     if packing.features.kind == "table":
         preprocess = _fit_tabular_encoder(packing, stats, preprocess, value_counts)
