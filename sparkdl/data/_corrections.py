@@ -21,12 +21,14 @@ class Corrections:
         moved: Values of `hash_for_validation_split` whose row, or group of rows, goes to the other side of the split.
         known_label_format: Number format of the label in the training file or the stored model, or "".
         label_formats: Formats in which ambiguous text labels are read, in the data and in separate validation data.
+        has_varied_rows: Whether the features vary so much that equal rows are copies, and no coincidence.
     """
 
     missing_labels: tuple[str, ...] = ()
     moved: tuple[int, ...] = ()
     known_label_format: str = ""
     label_formats: tuple[str, ...] = ("", "")
+    has_varied_rows: bool = False
 
     def get_label_format(self, is_validation: bool) -> str:
         """Return the format in which to read ambiguous text labels."""

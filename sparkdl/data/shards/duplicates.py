@@ -2,22 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
+from sparkdl.data.io.arrow import get_logical_type, is_number
+from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.label_kinds.base import to_fixed_binary
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
 from sparkdl.data.tabular.columns import build_record_dtype
+from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.vision.payloads import PayloadDecoder
 
 MIN_MEASUREMENTS = 4
 MAX_COPIES = 20  # more equal rows suggest a table of few levels, which needs them on both sides
+MAX_CHANCE_COPIES = 0.01  # per sampled row
+
+
+def has_varied_rows(spec: DataSpec, fields: Sequence[pa.Field], read_sample: Callable[[list[str]], pa.Table]) -> bool:
+    """Return whether a table's first rows would hardly be equal by chance, if its scalar columns were independent."""
+    names = [field.name for field in fields if not pa.types.is_nested(get_logical_type(field.type))]
+    names += [name for name in names if isinstance(spec.columns.get(name), Text)]  # a text says more than one value
+    is_table = spec.columns or spec.numbers or not all(is_number(field.type) for field in fields)
+    if len(names) < 2 or spec.key or not (is_table and spec.reading.groups_copies and spec.random_valid_fraction):
+        return False
+    sample = read_sample([*dict.fromkeys(names)])
+    counts = (decode_arrow_encodings(sample[name].combine_chunks()).value_counts().field("counts") for name in names)
+    chances = [np.square(each.to_numpy() / len(sample)).sum() for each in counts]
+    return bool(len(sample) * math.prod(chances) < MAX_CHANCE_COPIES)
 
 
 class OccurrenceCounter:
@@ -61,7 +80,8 @@ class DuplicateRowTrainValidSplitter:
 
     Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
     moves some of the copies to the other set. The outcome does not depend on the order of the rows. Rows of a table
-    that agree in several measurements are no coincidence, and stay together, because they would leak their label.
+    that agree in varied columns or in several measurements are no coincidence, and stay together, because they would
+    leak their label.
 
     Only here are all copies of a row together and numbered, so the training rows are also sampled here.
 
@@ -105,14 +125,15 @@ class DuplicateRowTrainValidSplitter:
             yield valid, rows.filter(pa.array(stays))
 
     def _find_copies(self, rows: pa.RecordBatch, earlier: Array) -> Array | bool:
-        """Return a mask (N,) of the duplicates that have too many fractional values to be equal by chance."""
+        """Return a mask (N,) of the duplicates that are not equal by chance."""
         table = self._packing.features.table
         if not (table and self._packing.spec.reading.groups_copies and earlier.any()):
             return False
         records = np.ascontiguousarray(batch_to_columns(rows)["x"]).view(build_record_dtype(table))
         fields = (records[f"f{i}"].reshape(len(earlier), -1) for i, column in enumerate(table) if not column.origin)
         measurements = sum((x % 1 > 0).sum(axis=1) for x in fields if x.dtype.kind == "f")
-        return (measurements >= MIN_MEASUREMENTS) & (earlier < MAX_COPIES)
+        is_copy = (measurements >= MIN_MEASUREMENTS) | self._packing._corrections.has_varied_rows
+        return is_copy & (earlier < MAX_COPIES)
 
     def _sample(self, rows: pa.RecordBatch, priorities: Array, is_training: Array) -> None:
         if is_training.any():

@@ -43,13 +43,12 @@ def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> 
     raise error
 
 
-def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec, *, _label_format: str = "") -> T:
+def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec, corrections: Corrections) -> T:
     """Write shards by calling `write(spec, _corrections=...)`, and again if the labels or the split need correcting.
 
     That happens at most once for each cause: labels that are missing-value markers or numbers in an unexpected format,
     a grouped split with an empty side, and classes or tags that are on one side only.
     """
-    corrections = Corrections(known_label_format=_label_format)
     for _ in range(MAX_REREADS):
         try:
             return write(spec, _corrections=corrections)

@@ -64,9 +64,9 @@ def test_a_row_id_is_no_feature_unless_it_is_listed(name, values, is_id):
         assert name in infer(columns, **given).features
 
 
-@pytest.mark.parametrize(("decimals", "copies"), [(3, 4), (0, 1)], ids=["measurements", "levels"])
+@pytest.mark.parametrize(("decimals", "copies"), [(3, 4), (-1, 1)], ids=["measurements", "levels"])
 def test_copies_that_differ_in_an_id_stay_on_one_side(decimals, copies):
-    numbers = np.tile(9 * X.reshape(4, 30), 4).round(decimals)
+    numbers = np.tile(4 * X.reshape(4, 30), 4).round(decimals) + 0.0
     columns = dict(zip("abcd", numbers, strict=True)) | {"id": np.arange(ROWS)}
     info = fit(columns, None, effort="fast", spec={"valid_fraction": 0.25}).data
     assert info.spec.features == (*"abcd",)
@@ -176,7 +176,7 @@ def test_a_click_model_embeds_integers():
     assert [part.name for part in parts if part.size] == ["field:category"]
 
 
-def test_few_unreadable_values_are_missing_and_many_are_invalid():
+def test_unreadable_strings_are_missing_and_numbers_without_their_unit_are_invalid():
     model = fit({"rate": [f"{i}%" for i in range(ROWS)]})
     odd, missing = model.predict({"rate": ["0.55", None]})
     np.testing.assert_array_equal(odd, missing)

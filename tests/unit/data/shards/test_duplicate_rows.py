@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import DataSpec
+from sparkdl import DataSpec, fit
 from sparkdl.data import Number, ShardReader
 from sparkdl.data.shards.duplicates import OccurrenceCounter
 from sparkdl.data.shards.hashing import validation_mask
@@ -98,6 +98,16 @@ def test_statistics_cover_only_training_rows(label: str, tmp_path: Path) -> None
     _, other = split(told, replace(spec, valid_fraction=0.0, valid_column="held_out"), tmp_path)
     assert other.preprocess.to_json() == info.preprocess.to_json()
     assert (other.class_counts, other.target_scale) == (info.class_counts, info.target_scale)
+
+
+@pytest.mark.parametrize("levels", [2, 1000])
+@pytest.mark.parametrize("write", [int, "level {}".format], ids=["integers", "strings"])
+def test_copies_of_varied_rows_stay_on_one_side(write: Any, levels: int) -> None:
+    values = np.tile(np.random.default_rng(0).integers(0, levels, (3, 50)), 4)
+    columns = {name: list(map(write, column)) for name, column in zip("abc", values.tolist(), strict=True)}
+    rows = pa.table(columns | {"row_id": np.arange(200), "y": np.arange(200) % 2})
+    info = fit(rows, label="y", effort="fast", epochs=1, workers=1, spec={"valid_fraction": 0.25}).data
+    assert (info.valid_rows == 50) == (levels == 2)  # in proportion, one of four copies validates
 
 
 def test_duplicates_are_numbered_consecutively() -> None:
