@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -24,8 +25,14 @@ VECTOR = pa.struct(
 
 
 def _convert_cells(frame: Any) -> pa.Table:
-    """Convert a pandas DataFrame, whose cells may also be multidimensional arrays and Spark ML vectors."""
+    """Convert a pandas DataFrame, whose cells may also be intervals, multidimensional arrays and Spark ML vectors."""
     vectors = {}
+    for i, dtype in enumerate(frame.dtypes):
+        if getattr(getattr(dtype, "categories", None), "dtype", dtype).name.startswith("interval"):
+            frame = frame.copy(deep=False)
+            bins = frame.iloc[:, i].astype("category").cat.as_unordered()
+            # Missing values turn integer edges into floats.
+            frame.isetitem(i, bins.cat.rename_categories(lambda each: re.sub(r"\.0\b", "", str(each))))
     for i in [i for i, dtype in enumerate(frame.dtypes) if dtype == np.dtype(object)]:
         column = frame.iloc[:, i]
         first = next((value for value in column if not isinstance(value, float | None)), None)

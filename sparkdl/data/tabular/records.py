@@ -28,8 +28,6 @@ from sparkdl.data.tabular.vocabulary import hash_categories
 
 log = logging.getLogger(__name__)
 
-MAX_ODD_VALUES = 20  # that are read as missing in a batch of any size
-
 
 def columns_to_structured_array(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], invalid_rows: InvalidRowCollector
@@ -57,8 +55,8 @@ def columns_to_structured_array(
             origin = columns[at]
             values = pa.nulls(len(values)) if origin.source == "nothing" else values
             stored = read_companion(column, origin, values, x[f"f{at}"], missing)
-        elif column.is_lenient or (ANY_WORD in getattr(column.kind, "markers", ()) and is_text(values.type)):
-            stored = _read_leniently(column, values, missing, invalid_rows)
+        elif _is_lenient(column, values.type):
+            stored = _read_leniently(column, values, missing)
         else:
             stored = column.kind.read(column, values, missing, invalid_rows)
         if isinstance(stored, EncodedCategories):
@@ -68,14 +66,17 @@ def columns_to_structured_array(
     return x, categories
 
 
-def _read_leniently(
-    column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector
-) -> Any:
-    """Read the values that a column's kind rejects as missing, with a warning. If most are so, they are invalid."""
+def _is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
+    """Return whether unreadable values are missing. A column of numbers lacks a needed unit in all its rows."""
+    if is_text(dtype):
+        return column.is_lenient or ANY_WORD in getattr(column.kind, "markers", ())
+    return column.is_lenient and not getattr(column.kind, "needs_unit", False)
+
+
+def _read_leniently(column: TableColumn, values: pa.Array, missing: Sequence[str]) -> Any:
+    """Read the values that a column's kind rejects as missing, with a warning."""
     problems = InvalidRowCollector(len(values))
     stored = column.kind.read(column, values, missing, problems)
-    if problems.bad.sum() > max(MAX_ODD_VALUES, (len(values) - values.null_count) / 2):
-        return column.kind.read(column, values, missing, invalid_rows)
     if problems.bad.any():
         example = str(values[int(problems.bad.argmax())])[:40]
         _, reason = next(iter(problems.found))

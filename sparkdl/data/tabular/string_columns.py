@@ -253,8 +253,9 @@ def choose_amounts(name: str, sample: pa.Array, missing: Sequence[str], findings
 def check_clocks(name: str, findings: Findings) -> None:
     """Raise DataError if the values leave open what a clock of two fields means beside those of three."""
     short, long = (_list_arguments(findings, key) for key in CLOCKS)
-    most = max(map(int, short), default=0)
-    if short and long and (most > max(map(int, long))) != (most > MAX_CLOCK_HOURS):  # the two signs of minutes disagree
+    most, longest = (max(map(int, fields), default=0) for fields in (short, long))
+    # The two signs of minutes disagree, and the long values are not just the few hours of a race or a recording.
+    if short and longest > MAX_RACE_HOURS and (most > longest) != (most > MAX_CLOCK_HOURS):
         minutes, hours = (json.dumps({name: {"kind": "number", "unit": unit}}) for unit in "sh")
         raise DataError(
             f'Column {name!r} has times with two and with three fields. If "12:10" means minutes and seconds, set '

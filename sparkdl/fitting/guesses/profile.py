@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from sparkdl._base.typing import Shape
 from sparkdl.data.conventions.chats import parse_chat
-from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
@@ -79,7 +79,7 @@ class ColumnProfile:
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
         spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.
         distinct_values: The number of distinct integers, strings or times in the sample.
-        filled_rows: The number of sampled rows with a value.
+        filled_rows: The number of sampled rows with a value other than an empty list.
     """
 
     name: str
@@ -109,7 +109,7 @@ class ColumnProfile:
 def profile_columns(sample: pa.Table, names: Sequence[str], rows: Any, path: str = "") -> tuple[ColumnProfile, ...]:
     """Profile the named columns of a sample of `rows`. File names are looked up beside the table at `path`."""
     columns = [profile_column(name, sample[name], rows, path) for name in names]
-    columns = [replace(c, filled_rows=len(sample) - sample[c.name].null_count) for c in columns]
+    columns = [replace(c, filled_rows=_count_filled_rows(sample[c.name])) for c in columns]
     if {*FILE_METADATA, "content"} <= {*rows.schema.names}:
         columns = [replace(c, holds="file metadata") if c.name in FILE_METADATA else c for c in columns]
     parts = [column.name for column in columns if column.kind != "text" and _is_discrete(column.type)]
@@ -148,6 +148,11 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         may_hold_codes=_may_hold_codes(name, sample),
         spells_chats=is_text(dtype) and any(map(parse_chat, values.drop_null()[:1].to_pylist())),
     )
+
+
+def _count_filled_rows(values: pa.ChunkedArray) -> int:
+    is_filled = pc.greater(pc.list_value_length(values), 0) if is_list(values.type) else values.is_valid()
+    return int(pc.sum(is_filled, min_count=0).as_py())
 
 
 def _count_most_words(texts: pa.Array) -> int:

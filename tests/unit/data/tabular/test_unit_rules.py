@@ -181,8 +181,17 @@ def test_a_number_without_the_guessed_unit_is_reported(caplog):
     model = fit([f"{n}%" for n in N])
     model.predict({"x": ["55%", "0"]})
     assert "without the unit" not in caplog.text
-    model.predict({"x": 0.55})
+    with pytest.raises(DataError, match="without the unit"):
+        model.predict({"x": 0.55})
+    model.predict({"x": "0.55"})
     assert "such as '0.55', are read as missing (without the unit '%')" in caplog.text
+
+
+def test_odd_values_are_missing_however_the_rows_are_divided(tmp_path):
+    model = fit([f"{n} kg" for n in N])
+    for name, values in {"a": ["5 kg"] * 200, "b": ["unknown"] * 25}.items():
+        pd.DataFrame({"x": values}).to_parquet(tmp_path / f"{name}.parquet")
+    np.testing.assert_allclose(model.predict(tmp_path), model.predict({"x": ["5 kg"] * 200 + [None] * 25}), 1e-5)
 
 
 def test_a_label_keeps_its_unit(tmp_path):
@@ -227,13 +236,15 @@ def test_repeated_amounts_keep_their_size_and_only_a_new_unit_is_unseen(caplog):
     assert model.measure_unseen_categories(pd.DataFrame({"x": ["5.5 °F", "5.5 °C"]})) == {"x:affix": 0.5}
 
 
-@pytest.mark.parametrize(("minutes", "longest"), [(60, "72:00:05"), (20, "0:12:01"), (30, "01:02:01")])
+@pytest.mark.parametrize(("minutes", "longest"), [(60, "72:00:05"), (20, "0:12:01"), (30, "01:02:01"), (9, "1:02:10")])
 @pytest.mark.quick_sample
 def test_durations_may_omit_zero_hours(minutes, longest):
     times = [f"{n % minutes}:{n % 59:02}" if n % 9 else longest for n in N]
-    with pytest.raises(DataError, match='"unit": "s"'):
-        fit(times)
-    model = fit(times, columns={"x": {"kind": "number", "unit": "s"}})
+    is_ambiguous = longest == "72:00:05"
+    if is_ambiguous:
+        with pytest.raises(DataError, match='"unit": "s"'):
+            fit(times)
+    model = fit(times, columns={"x": {"kind": "number", "unit": "s"}}) if is_ambiguous else fit(times)
     np.testing.assert_array_equal(*encode(model, "12:10", "0:12:10"))
 
 
@@ -249,3 +260,14 @@ def test_declared_amounts_need_a_second_reading():
 
 def test_codes_of_one_length_with_a_letter_are_no_amounts():
     assert not fit([f"{85000 + n}{'A' * bool(n % 5 == 0)}" for n in N]).data.preprocess.column_kinds["x"].amounts
+
+
+@pytest.mark.parametrize("dtype", ["category", "interval"])
+def test_intervals_are_categories_and_empty_lists_are_no_loss(dtype):
+    bins = pd.Series(pd.cut(N, [0, 300, 600, 900])).astype(dtype)
+    rows = pd.DataFrame({"x": bins, "orders": [[{"id": 1}]] + [[]] * (len(N) - 1), "y": N})
+    model = sparkdl.fit(rows, label="y", effort="fast", epochs=1, workers=1)
+    assert model.data.preprocess.column_kinds == {"x": Category()}
+    interval = model.predict(pd.DataFrame({"x": [pd.Interval(0, 300), None]}))
+    np.testing.assert_array_equal(interval, model.predict({"x": ["(0, 300]", None]}))
+    assert interval[0] != interval[1]
