@@ -47,8 +47,8 @@ FILE_ENDINGS = "|".join([*EXTENSIONS, *COMPRESSIONS, "txt|xls[xmb]?|ods|feather|
 DATA_FILE = re.compile(rf"(?i).*\S\.({FILE_ENDINGS})")
 # A URL, an absolute or explicitly relative path, or one line that starts in a folder and ends like a file or a folder.
 CERTAIN_PATH = re.compile(rf"(?i)\w+:[/\\]|[/~]|\.\.?[/\\]|\S+[/\\].*(\w[/\\]\*?|\.({FILE_ENDINGS}|zip|xz))\Z")
-# Words that start in a folder, or end like a data file in a format that cannot be read.
-PATH_LIKE = re.compile(r"[a-z_\d-]{4,}[/\\][^?!,]*\w|[^?!,]*\w\.(cvs|data?|tab|pkl|pickle|sav|dta|db|sqlite|h5|np[yz])")
+# Words that end like a data file in a format that cannot be read.
+PATH_LIKE = re.compile(r"[^?!,]*\w\.(cvs|data?|tab|pkl|pickle|sav|dta|db|sqlite|h5|np[yz])")
 
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
@@ -126,7 +126,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
         pairs = [x] if is_pair(x) else x
         if all(map(is_pair, pairs)):
             return pa.table({name: [pair[i] for pair in pairs] for i, name in enumerate(info.spec.features)})
-    if is_one_text(x, info) and isinstance(kinds[0], Text) and PATH_LIKE.fullmatch(x):
+    if is_one_text(x, info) and isinstance(kinds[0], Text) and _resembles_path(x):
         raise DataError(f"{x!r} looks like a path, but does not exist. To score it as a text, pass [{x!r}].")
     if isinstance(kinds[0], Text | Chat) and _may_be_sentence(x) and not is_one_text(x, info):
         inform(log, "%.80r is read as a path. To score it as a text, pass it in a list", x)
@@ -134,6 +134,11 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     if is_one_text(x, info) or is_one_chat or is_instance(x, "PIL.Image", "Image"):
         return _list_values([x], info)
     return list(map(encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
+
+
+def _resembles_path(text: str) -> bool:
+    """Return whether a text ends like a data file, or starts in a folder that exists."""
+    return bool(PATH_LIKE.fullmatch(text)) or ("/" in text and os.path.isdir(text.partition("/")[0]))
 
 
 def _reads_lists(info: DataInfo, name: str) -> bool:

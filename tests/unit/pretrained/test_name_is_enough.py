@@ -110,7 +110,7 @@ def test_a_row_without_input_is_not_evaluated(named):
     assert sparkdl.compare([named, named], rows).rows == len(ROWS)
 
 
-NOT_PATHS = ["win a prize at http://example.org/", "I cannot open the invoice.zip"]
+NOT_PATHS = ["win a prize at http://example.org/", "I cannot open the invoice.zip", "love/hate this new phone"]
 
 
 @pytest.mark.parametrize(
