@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Label, Shape
 from sparkdl.api.importing.columns import Network
 from sparkdl.data import DataInfo
@@ -58,7 +59,7 @@ def describe_outputs(
     if (outputs := len(network.graph.outputs)) > 1:
         if classes:
             raise ConfigError(f"classes needs one output; the network has {outputs}. {OUTPUT_REMEDY}.")
-        log.warning("the network has %d outputs, which are flattened and concatenated. %s", outputs, OUTPUT_REMEDY)
+        inform(log, "the network has %d outputs, which are flattened and concatenated. %s", outputs, OUTPUT_REMEDY)
     if not classes:
         spec = replace(info.spec, task="regression")
         net = network.net

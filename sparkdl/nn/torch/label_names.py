@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+from sparkdl._base.logs import inform
 from sparkdl._base.text import format_names
 
 log = logging.getLogger(__name__)
@@ -29,6 +30,6 @@ def write_label_names(module: Any, names: Sequence[Any]) -> None:
     if len(names) != count or set(map(type, names)) != {str}:
         return
     if (old := read_label_names(module)) and old != tuple(names):
-        log.warning("the trained labels %s replace %s in the copy's id2label", format_names(names), format_names(old))
+        inform(log, "the trained labels %s replace %s in the copy's id2label", format_names(names), format_names(old))
     module.config.id2label = dict(enumerate(names))
     module.config.label2id = {name: k for k, name in enumerate(names)}

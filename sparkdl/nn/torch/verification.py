@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.dispatch import use_numpy_in_thread
@@ -113,7 +114,7 @@ def verify(subject: Subject, batches: Sequence[Batch], is_small: bool) -> Differ
             f"random numbers with torch, and write gradients with detach(). {OVERRIDE}{where or locate_class(module)}"
         ) from difference.__cause__
     except _UnusableRowsError as error:
-        log.warning("%s could not be compared with its import, because the first rows are invalid: %s", title, error)
+        inform(log, "%s could not be compared with its import, because the first rows are invalid: %s", title, error)
         return None
 
 

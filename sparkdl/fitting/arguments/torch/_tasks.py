@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.logs import inform
 from sparkdl.api.importing.column_types import Column, scales_arrays
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
@@ -113,7 +114,7 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
     is_unknown = imported.own_loss is not None or not takes_classes(loss)
     if is_unknown and count == 1 < size and len(shape) == 1 and prefers_true_class(loss, size):
         if imported.own_loss is None and is_declared is False:
-            log.warning(RAW_OUTPUTS, "classes")
+            inform(log, RAW_OUTPUTS, "classes")
             return loss
         loss = replace(loss, target="classes", link="softmax", from_logits=True, comparable=True)
     if takes_classes(loss):
@@ -126,7 +127,7 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
     if not (takes_probabilities or takes_binary_logits(loss)):
         return loss
     if is_declared is False and not takes_logits(loss):
-        log.warning(RAW_OUTPUTS, "labels of 0 and 1")
+        inform(log, RAW_OUTPUTS, "labels of 0 and 1")
         return loss
     has_classes = is_declared and size == 1 and not rules_out_classes(spec)
     link: Any = "identity" if activation == "sigmoid" else "sigmoid"

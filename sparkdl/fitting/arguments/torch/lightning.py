@@ -13,6 +13,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
 from sparkdl.config import apply_overrides
 from sparkdl.errors import ConfigError
@@ -78,7 +79,7 @@ def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -
         settings, frozen = _follow_optimizer(imported, settings, strategy)
     if unused and not imported.is_announced:
         imported.is_announced = True
-        log.warning("%s trains without:\n- %s", name, "\n- ".join(unused))
+        inform(log, "%s trains without:\n- %s", name, "\n- ".join(unused))
     return settings, frozen
 
 

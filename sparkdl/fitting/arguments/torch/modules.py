@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Label
 from sparkdl.api.importing.binding import (
     check_feature,
@@ -173,7 +174,7 @@ def _find_imported_graph(net: Any, spec: DataSpec) -> tuple[DataSpec, OperatorGr
     if record is None:
         return spec, net if isinstance(net, OperatorGraph) else None
     if record.warning:
-        log.warning("%s", record.warning)
+        question(log, "%s", record.warning)
     if record.is_whole:
         return describe_onnx_network(record, spec)
     return spec if spec.target_mean is not None else replace(spec, standardize_target=False), None

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
+from sparkdl._base.logs import question
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.fitting.arguments.torch.schedulers import convert_scheduler, is_torch_scheduler, read_group
@@ -186,7 +187,8 @@ def _combine_groups(
 def _check_state(optimizer: Any) -> None:
     kind = type(optimizer).__name__
     if any(state and float(state.get("step", 1)) for state in optimizer.state.values()):  # Adagrad starts with zeros
-        log.warning(
+        question(
+            log,
             "%s has state from earlier steps, but the fit starts with zero moments and step counts. To continue a "
             "fit with its optimizer state, use checkpoints=",
             kind,

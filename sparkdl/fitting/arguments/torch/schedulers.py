@@ -15,6 +15,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from sparkdl._base.logs import question
 from sparkdl._base.text import format_suggestion
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
@@ -118,7 +119,7 @@ def _convert_plateau(scheduler: Any, monitor: str | None, base_lr: float) -> Gro
             'schedule={"scheduler": scheduler, "monitor": "val_accuracy"}.'
         )
     if scheduler.last_epoch > 0:
-        log.warning("ReduceLROnPlateau has seen earlier epochs, but the fit starts without their best value")
+        question(log, "ReduceLROnPlateau has seen earlier epochs, but the fit starts without their best value")
     return GroupPlateau(
         monitor or "val_loss",
         scheduler.mode,

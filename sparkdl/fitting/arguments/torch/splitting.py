@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Model, OperatorGraph
@@ -93,7 +94,7 @@ def check_buffer_rules(graph: OperatorGraph, strategy: Strategy, workers: int) -
         return
     problem = f"{type(strategy).__name__} cannot add up the workers' changes of the buffer {names[0]}"
     if _list_read_variables(graph).isdisjoint(names):
-        log.warning("%s, so its value will be inexact. The outputs do not depend on it", problem)
+        question(log, "%s, so its value will be inexact. The outputs do not depend on it", problem)
     else:
         raise ConfigError(
             f"A buffer that sums over the rows needs a synchronous strategy; {problem}. Use allreduce, tree_aggregate "
