@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.containers.operator_graph import OperatorGraph
@@ -122,7 +123,7 @@ def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype
             coverages.append(cover_sizes(source, captures[1], evaluation, state, train=False))
         arrays |= {name: (to_array(tensor), False) for name, tensor in state.tensors.items() if name not in arrays}
     if inactive:
-        log.warning("%s may not train as intended: %s.", title, "; ".join(dict.fromkeys(inactive)))
+        question(log, "%s may not train as intended: %s.", title, "; ".join(dict.fromkeys(inactive)))
     lost = captures[-1].lost, [*captures[0].lost, *growing]
     if loss is not None:
         reject_lost_behavior(loss, lost[True])
