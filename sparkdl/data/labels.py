@@ -23,15 +23,21 @@ MAX_NAMED = 5  # labels shown in a message
 MAX_TYPO_ROWS = 10
 MIN_FREQUENCY_RATIO = 100  # how many times more frequent the intended label is than its typo
 MAX_COMPARED = 100  # with more classes, the pairwise search for typos is skipped
-CASED = re.compile(r"(?!No|Ok)[A-Z][a-z]|(?i:.|((\w)\2)+)")  # such as the element Co, a letter, or the genotype AaBb
+CODE = re.compile(r"..?|((\w)\2)+|\S{1,5}\d+")
+# Among codes, the case has a meaning in the element Co, the chord Cm7, a letter, or the genotype AaBb.
+CASED = re.compile(r"(?!(?:No|Ok|Up|Hi|Lo|On)$)[A-Z][#b]?[a-z](?:\d+)?|(?i:.|((\w)\2)+)")
 INITIALS = {*"ynmft"}  # of yes and no, male and female, or true and false
 
 
-def _fold_spellings(labels: Iterable[str]) -> list[str]:
-    """Return a key for each label that ignores outer spaces, a final period and, unless it has a meaning, the case."""
+def _fold_spellings(labels: Iterable[str], deciding: int | None = None) -> list[str]:
+    """Return a key for each label that ignores outer spaces, a final period and, unless most are codes, the case.
+
+    Only the first `deciding` labels count, and each of them once in all its spellings.
+    """
     texts = [re.sub(r"(?<=\w)\.$", "", normalize_string(label)) for label in labels]
-    are_initials = INITIALS.issuperset(map(str.lower, texts))
-    return [text if CASED.fullmatch(text) and not are_initials else text.casefold() for text in texts]
+    folded = {text.casefold() for text in texts[:deciding]}
+    are_codes = 2 * sum(bool(CODE.fullmatch(text)) for text in folded) > len(folded) and not folded <= INITIALS
+    return [text if are_codes and CASED.fullmatch(text) else text.casefold() for text in texts]
 
 
 def merge_spellings(rows_per_label: Mapping[Any, int]) -> dict[Any, int]:
@@ -237,7 +243,7 @@ class LabelMap:
         position = pc.index_in(labels, classes)
         if position.null_count:
             others = labels.filter(position.is_null()).drop_null().unique()
-            keys = pa.array(_fold_spellings([*classes.to_pylist(), *others.to_pylist()]), pa.string())
+            keys = pa.array(_fold_spellings([*classes.to_pylist(), *others.to_pylist()], len(classes)), pa.string())
             twins = pc.index_in(keys[len(classes) :], keys[: len(classes)])
             position = pc.coalesce(position, twins.take(pc.index_in(labels, others)))
         return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)

@@ -266,7 +266,12 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
         check_class_labels(spec, rows)
         for typo in find_label_typos(rows if spec.label in spec.text else merge_spellings(rows)):
             inform(log, "column %r: %s", spec.label, typo)
-    return kind.fit_classes(spec, stats.labels, labels)
+    fitted = kind.fit_classes(spec, stats.labels, labels)
+    if labels is None and fitted.type is str and (others := sorted(stats.labels.keys() - fitted.classes)):
+        names = fitted.decode(fitted.encode(np.array(others, object)))
+        merges = ", ".join(f"{other!r} with {name!r}" for other, name in zip(others, names, strict=True))
+        inform(log, 'merged the labels %s. To keep them apart, pass spec={"text": ["%s"]}', merges, spec.label)
+    return fitted
 
 
 def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec, is_stored: bool) -> str:

@@ -279,9 +279,21 @@ def test_spellings_of_a_label_are_one_class_in_every_use():
     assert len(read(make_table(["yes", "Yes"]), text=["y"])[0].classes) == 2
 
 
-@pytest.mark.parametrize(("labels", "count"), [("a A y Y", 4), ("AA Aa aa", 3), ("Co CO", 2), ("y Y n N", 2)])
-def test_letters_genotypes_and_elements_keep_their_case(labels, count):
-    assert len(read(make_table(labels.split()))[0].classes) == count
+@pytest.mark.parametrize("labels", ["a A y Y", "AA Aa aa", "Co CO", "CM7 Cm7 DM7 Dm7", "BbM7 Bbm7 Cmaj7 G"])
+def test_codes_keep_their_case(labels, caplog):
+    assert read(make_table(labels.split()))[0].classes == tuple(sorted(labels.split()))
+    assert "merged" not in caplog.text
+
+
+@pytest.mark.parametrize("labels", ["Y y N n", "Up up Down down", "Hi hi Lo lo", "Al al Maria maria", "US us Q1 q1"])
+def test_merged_labels_are_reported_with_the_setting_that_keeps_them(labels, caplog):
+    a, other_a, b, other_b = labels.split()
+    rows = make_table(labels.split())
+    assert set(read(rows)[0].classes) == {a, b}
+    (message,) = (each for each in list_warnings(caplog) if "merged" in each)
+    assert f"{other_a!r} with {a!r}" in message
+    assert f"{other_b!r} with {b!r}" in message
+    assert len(read(rows, **json.loads(message.partition("spec=")[2]))[0].classes) == 4
 
 
 @pytest.mark.parametrize("net", ["mlp", "tabular"])
