@@ -39,7 +39,7 @@ from sparkdl.data.tabular.string_columns import (
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.fitting.defaults.columns import Inference
-from sparkdl.fitting.guesses.misread import reread_strings
+from sparkdl.fitting.guesses.misread import look_like_dates, reread_strings
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, measure_word_vectors
 
 log = logging.getLogger(__name__)
@@ -179,7 +179,8 @@ def _guess_amounts(
     number_format: Any = choose_amounts(name, sample, spec.missing, findings, preferred)
     if not number_format or detect_text_or_sparse_vector(pa.chunked_array([sample]), spec.missing):
         return None
-    return Category(amounts=number_format) if marks_ambiguous and spec.reading.splits_amounts else None
+    splits = marks_ambiguous and spec.reading.splits_amounts and not look_like_dates(sample)
+    return Category(amounts=number_format) if splits else None
 
 
 def reread_categories(spec: DataSpec, sample: ColumnSample, inference: Inference) -> DataSpec:

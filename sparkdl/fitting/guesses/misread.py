@@ -45,11 +45,16 @@ MIN_SHARE = 0.9  # of the values
 MAX_CODE_SHARE = 0.005
 
 
+def look_like_dates(texts: pa.Array) -> bool:
+    """Return whether most of the strings start with a date."""
+    return _measure_share(texts.drop_null(), DATE) >= MIN_SHARE
+
+
 def may_be_misread(name: str, sample: pa.Array) -> bool:
     """Return whether sampled strings look like dates or amounts."""
     texts = trim_and_mask_missing(sample, ()).drop_null()
     has_amounts = _find_number_format(texts) or choose_amounts(name, texts, (), Counter(), DECIMAL_POINT)
-    return bool(has_amounts) or _measure_share(texts, DATE) >= MIN_SHARE
+    return bool(has_amounts) or look_like_dates(texts)
 
 
 def reread_strings(
@@ -66,7 +71,7 @@ def reread_strings(
     # Compiling the Unicode classes of FORMATTED_NUMBER takes milliseconds, so rule out most columns first.
     if _measure_share(texts, r"\d") < MIN_SHARE or IDENTIFIER_NAME.search(name):
         return None
-    if _measure_share(texts, DATE) >= MIN_SHARE:
+    if look_like_dates(texts):
         return _reread_dates(name, texts, adapts)
     if not (number_format := _find_number_format(texts)):
         return None

@@ -140,6 +140,11 @@ def test_dates_with_a_suffix_are_times(pattern):
     np.testing.assert_array_equal(written, parsed)
 
 
+def test_dates_with_a_month_name_and_a_suffix_are_no_amounts():
+    days = list(pd.date_range("2019-09-07", periods=ROWS).strftime("%d %B %Y (USA)"))
+    assert isinstance(fit({"released": days}, None, effort="fast").data.preprocess.column_kinds["released"], Time)
+
+
 def test_distinct_titles_are_skipped_with_the_setting_that_reads_them(caplog):
     columns = {"title": [f"{('shoe', 'hat')[i % 2]} {48213 + i}" for i in range(ROWS)], "x": X}
     assert fit(columns).data.spec.features == ("x",)
