@@ -47,7 +47,7 @@ def test_a_local_backend_encrypts_as_the_defaults_say(tmp_path: Path, monkeypatc
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("SPARK_CONF_DIR", str(tmp_path))
     # Other tests may have left a session, whose settings would take precedence.
-    for module in ("_base.security", "storage.filesystems", "storage._session"):
+    for module in ("_base.security", "storage.filesystems", "storage.session"):
         monkeypatch.setattr(f"sparkdl.{module}.find_classic_session", lambda: None)
     monkeypatch.setattr("sparkdl.api.filesystem.get_active_session", lambda: None)
     Path("rows.csv").write_text("x,y\n" + "".join(f"{i},{i % 2}\n" for i in range(40)))
