@@ -136,6 +136,8 @@ def _choose_resize(spec: DataSpec, known: DataInfo | None, needs_whole_image: bo
     for each in (spec, known.spec if known else spec):
         if each.resize != "none":
             return each.resize
+    if spec.crop_fraction and spec.reading.crops_after_resizing and not spec.has_masks:  # torchvision's center crop
+        return "crop"
     return "stretch" if needs_whole_image or forbids_cropping(spec) else "crop"
 
 

@@ -64,14 +64,18 @@ def standardize(info: DataInfo, model: Model, scales: Scales) -> DataInfo:
     return replace(info, preprocess=scaling)
 
 
-def reject_unscaled_pixels(info: DataInfo) -> None:
-    """Raise ConfigError for large numbers that are not stored as bytes, if the mean and std are those of pixels."""
-    is_large = info.profile is not None and np.hypot(*info.profile.scales).max() > FAR_STD[1]
-    if is_large and imply_pixel_scale(info.spec) is not info.spec:
+def scale_pixel_arrays(info: DataInfo) -> DataInfo:
+    """Scale arrays of pixels from 0 to 255 if the mean and std imply that. Raise ConfigError for other large values."""
+    size = 0.0 if info.profile is None else np.hypot(*info.profile.scales).max() * min(info.spec.std or (1,))
+    if size <= FAR_STD[1] or (spec := imply_pixel_scale(info.spec)) is info.spec:
+        return info
+    if size > 255 or 1 in (spec.std or ()):
         raise ConfigError(
             "data.mean and data.std describe values from 0 to 1, but the inputs are far larger. Set data.scale = "
             "1 / 255 for pixels from 0 to 255, or data.scale = 1 to keep the values."
         )
+    assert isinstance(info.preprocess, Preprocess)
+    return replace(info, spec=spec, preprocess=replace(info.preprocess, scale=spec.scale))
 
 
 def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:

@@ -147,10 +147,8 @@ class NetworkFinisher(Finisher):
 def _scale_inputs(choice: Choice, origin: Origin, constraints: Constraints, is_followed: bool) -> Choice:
     """Bring the inputs of a new model to unit scale, or warn if they stay far from it."""
     fit_spec = choice.fit_spec
-    info = fit_spec.info
-    scales = scaling.find_scales(info, fit_spec.model)
-    if origin.data is None:
-        scaling.reject_unscaled_pixels(info)
+    info = scaling.scale_pixel_arrays(fit_spec.info) if origin.data is None else fit_spec.info
+    scales = None if info is not fit_spec.info else scaling.find_scales(info, fit_spec.model)
     is_open = origin.data is None and scaling.is_scaling_omitted(info.spec)
     is_new = is_open and is_followed and not origin.is_warm_start and origin.resumed_networks is None
     if origin.data is None and origin.scaling is not None and scaling.keeps_stored_scaling(info.spec):

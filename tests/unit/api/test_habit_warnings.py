@@ -66,6 +66,6 @@ def test_mean_and_std_without_scale(photos, options, scale):
     assert fit_photos(photos, options).data.preprocess.scale == scale
 
 
-def test_large_floats_with_the_mean_of_pixels_need_a_scale():
+def test_values_beyond_bytes_with_the_mean_of_pixels_need_a_scale():
     with pytest.raises(sparkdl.errors.ConfigError, match=r"data\.scale = 1 / 255"):
-        fit_photos(list(PIXELS.reshape(8, -1) + 0.5), IMAGENET)
+        fit_photos(list(PIXELS.reshape(8, -1) * 100.0), IMAGENET)
