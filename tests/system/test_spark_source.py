@@ -101,3 +101,9 @@ def test_the_labels_give_the_row_count_only_if_all_of_them_were_listed(spark):
         (labels,) = source.iterate_distinct(["y"], most)
         assert len({*labels} & {0, 1, 2, 3}) == len(labels) == found
         assert source.count_rows() == 50
+
+
+def test_several_ids_are_told_apart(spark):
+    columns = "id", "concat('ORD-', id) AS code", "id % 1000 AS user_id", "id / 7 AS x", "id % 2 AS y"
+    df = spark.range(4000, numPartitions=2).selectExpr(*columns)
+    assert run_until_the_shards(sparkdl.fit, df, label="y").features == ("user_id", "x")

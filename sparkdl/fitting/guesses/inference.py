@@ -33,7 +33,7 @@ from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, infer_task
 from sparkdl.fitting.guesses.look_alikes import review_integer_lists
 from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 from sparkdl.fitting.guesses.reading import sample_and_profile
-from sparkdl.fitting.guesses.row_ids import is_row_id
+from sparkdl.fitting.guesses.row_ids import list_row_ids
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import CLASSIFICATION
@@ -60,7 +60,7 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     columns = list(order_texts(columns, list(source.get_file_formats()), given))
     if given.reads_table and not given.features and len(columns) > 1:
         open_columns = (each for each in columns if each.name not in (*given.declared, *given.stored_features))
-        given = given._replace(row_ids=[c.name for c in open_columns if is_row_id(c, sample[c.name], source)])
+        given = given._replace(row_ids=list_row_ids(open_columns, sample, source))
     task, is_declared = None, False
     if given.label_kind is None and given.unlabeled_task is None:
         task, is_declared = _infer_task(source, sample, columns, spec, given)

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.source.base import Source
@@ -23,31 +24,38 @@ MAX_REPEATS = 2  # a model stores no category of so few rows
 COUNTED_VALUES = 1000
 
 
-def is_row_id(column: ColumnProfile, sample: pa.ChunkedArray, source: Source) -> bool:
-    """Return whether a column holds ids or strings that hardly repeat. The sample nominates it, and all rows decide."""
+def list_row_ids(columns: Iterable[ColumnProfile], sample: pa.Table, source: Source) -> list[str]:
+    """List the columns of ids or strings that hardly repeat. The sample nominates them, and all rows decide.
+
+    A column that has none of the smallest hashes has far fewer distinct values than the others, and so is no id.
+    """
+    names = [column.name for column in columns if _may_be_row_id(column, sample[column.name])]
+    schema, most = "hash long, position long, rows long", COUNTED_VALUES * len(names)
+    counts = source.tally(names, _count_values, schema, "count ids", most) if names else []
+    repeats = (max((rows for _, at, rows in counts if at == i), default=0) for i in range(len(names)))
+    return [name for name, rows in zip(names, repeats, strict=True) if 0 < rows <= MAX_REPEATS]
+
+
+def _may_be_row_id(column: ColumnProfile, sample: pa.ChunkedArray) -> bool:
     if column.holds != "values" or column.kind not in ("number", "category") or not column.distinct_values:
         return False
     values = decode_arrow_encodings(sample.combine_chunks())
     if pc.max(pc.value_counts(values).field("counts")).as_py() > MAX_REPEATS:
         return False
     if IDENTIFIER_NAME.search(column.name) or (ROW_NAME.fullmatch(column.name) and column.counts_rows):
-        is_candidate = len(values) >= MIN_NAMED_ROWS
-    else:
-        is_string = is_text(column.type) and column.kind == "category"
-        is_candidate = is_string and len(values) >= MIN_ROWS and not may_be_misread(column.name, values)
-    if not is_candidate:
-        return False
-    counts = source.tally([column.name], _count_values, "hash long, zero long, rows long", "count ids", COUNTED_VALUES)
-    return all(rows <= MAX_REPEATS for _, _, rows in counts)
+        return len(values) >= MIN_NAMED_ROWS
+    is_string = is_text(column.type) and column.kind == "category"
+    return is_string and len(values) >= MIN_ROWS and not may_be_misread(column.name, values)
 
 
 def _count_values(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of the values with the smallest hashes, which are the same values in every partition."""
-    hashes = np.empty(0, np.int64)
-    rows = np.empty(0, np.int64)
-    for batch in batches:
-        new = hash_categories(decode_arrow_encodings(batch.column(0)).drop_null().cast(pa.string())).view(np.int64)
+    """Yield the rows of each column's values with the smallest hashes, which are the same in every partition."""
+    found: dict[int, tuple[Array, Array]] = {}
+    for i, column in (each for batch in batches for each in enumerate(batch.columns)):
+        hashes, rows = found.get(i, (np.empty(0, np.int64), np.empty(0, np.int64)))
+        new = hash_categories(decode_arrow_encodings(column).drop_null().cast(pa.string())).view(np.int64)
         hashes, which = np.unique(np.append(hashes, new), return_inverse=True)
-        rows = np.bincount(which, np.append(rows, np.ones(len(new)))).astype(np.int64)[:COUNTED_VALUES]
-        hashes = hashes[:COUNTED_VALUES]
-    yield pa.record_batch({"hash": hashes, "zero": np.zeros_like(rows), "rows": rows})
+        rows = np.bincount(which, np.append(rows, np.ones(len(new)))).astype(np.int64)
+        found[i] = hashes[:COUNTED_VALUES], rows[:COUNTED_VALUES]
+    for i, (hashes, rows) in found.items():
+        yield pa.record_batch({"hash": hashes, "position": np.full_like(rows, i), "rows": rows})
