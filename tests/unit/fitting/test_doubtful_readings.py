@@ -55,11 +55,15 @@ def test_a_missing_path_of_many_words_is_no_text(classifier, path, tmp_path, mon
         classifier.predict(path)
 
 
-def test_a_text_that_resembles_a_path_is_refused_only_if_it_starts_or_ends_like_one(classifier, caplog):
+def test_a_text_that_resembles_a_path_is_refused_only_if_it_starts_or_ends_like_one(
+    classifier, caplog, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "exports").mkdir()
     for text in ("is 1/2 of the fee wrong?", "where is my card", "I cannot open data.csv.", "I want a refund/exchange"):
         np.testing.assert_array_equal(classifier.predict(text), classifier.predict([text]))
     assert not caplog.text
-    for path in ("exports/Customer feedback March 2024", "Customer feedback March 2024.cvs"):
+    for path in ("exports/old/Customer feedback March 2024", "Customer feedback March 2024.cvs"):
         with pytest.raises(DataError, match=r"pass \['.*Customer"):
             classifier.predict(path)
         assert len(classifier.predict([path])) == 1
