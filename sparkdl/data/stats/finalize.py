@@ -23,10 +23,10 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.spec import DataSpec, imply_pixel_scale
 from sparkdl.data.stats._class_split import check_validation_classes, choose_moved_rows
-from sparkdl.data.stats._label_checks import check_class_labels
 from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invalid_rows, format_row_errors
 from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
+from sparkdl.data.stats.label_checks import check_class_labels
 from sparkdl.data.stats.label_stats import LabelSummary
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.identifiers import _warn_of_identifiers_in_array

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_number
-from sparkdl.data.stats._label_checks import MAX_IRREGULAR_CLASSES, are_class_numbers
+from sparkdl.data.stats.label_checks import MAX_IRREGULAR_CLASSES, are_class_numbers
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError

@@ -19,7 +19,7 @@ from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats._label_checks import suggest_other_task
+from sparkdl.data.stats.label_checks import suggest_other_task
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
 from sparkdl.fitting.arguments.hints import ColumnHints
