@@ -28,6 +28,8 @@ from sparkdl.data.tabular.vocabulary import hash_categories
 
 log = logging.getLogger(__name__)
 
+MAX_ODD_VALUES = 100  # that are read as missing even if they fill a batch, as in a small file of a large job
+
 
 def columns_to_structured_array(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], invalid_rows: InvalidRowCollector
@@ -56,7 +58,7 @@ def columns_to_structured_array(
             values = pa.nulls(len(values)) if origin.source == "nothing" else values
             stored = read_companion(column, origin, values, x[f"f{at}"], missing)
         elif _is_lenient(column, values.type):
-            stored = _read_leniently(column, values, missing)
+            stored = _read_leniently(column, values, missing, invalid_rows)
         else:
             stored = column.kind.read(column, values, missing, invalid_rows)
         if isinstance(stored, EncodedCategories):
@@ -73,10 +75,14 @@ def _is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
     return column.is_lenient and not getattr(column.kind, "needs_unit", False)
 
 
-def _read_leniently(column: TableColumn, values: pa.Array, missing: Sequence[str]) -> Any:
-    """Read the values that a column's kind rejects as missing, with a warning."""
+def _read_leniently(
+    column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector
+) -> Any:
+    """Read the values that a kind rejects as missing, with a warning, or as invalid if they fill most rows."""
     problems = InvalidRowCollector(len(values))
     stored = column.kind.read(column, values, missing, problems)
+    if problems.bad.sum() > max(MAX_ODD_VALUES, len(values) / 2):
+        return column.kind.read(column, values, missing, invalid_rows)
     if problems.bad.any():
         example = str(values[int(problems.bad.argmax())])[:40]
         _, reason = next(iter(problems.found))

@@ -187,6 +187,13 @@ def test_a_number_without_the_guessed_unit_is_reported(caplog):
     assert "such as '0.55', are read as missing (without the unit '%')" in caplog.text
 
 
+def test_a_mostly_unreadable_column_is_refused():
+    model = fit([f"{n} kg" for n in N])
+    with pytest.raises(DataError, match="150 of 200 rows"):
+        model.predict({"x": ["5 kg"] * 50 + ["heavy"] * 150})
+    assert np.isfinite(model.predict({"x": [None] * 250 + ["heavy"] * 150})).all()
+
+
 def test_odd_values_are_missing_however_the_rows_are_divided(tmp_path):
     model = fit([f"{n} kg" for n in N])
     for name, values in {"a": ["5 kg"] * 200, "b": ["unknown"] * 25}.items():
