@@ -191,7 +191,7 @@ def _find_rival(teacher: TrainedModel, info: DataInfo, has_own_labels: bool) -> 
     """Return the part of the teacher to which the student's validation rows are new, or None if there is none."""
     if has_own_labels and info.valid_rows:
         return None
-    parent = teacher.verdict and Parent(vars(teacher.verdict), teacher.data)
+    parent = None if teacher.verdict is None else Parent(vars(teacher.verdict), teacher.data)
     if parent is None or not parent.may_have_seen(info):
         return teacher
     return isolate_first_network(teacher) if parent.has_unseen_split(info) else None

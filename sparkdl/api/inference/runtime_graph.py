@@ -53,7 +53,7 @@ class RuntimeGraph(OperatorGraph):
         """Return the argument of `with_arrays`."""
         return {FILE: vars(self)["_file"]}
 
-    def refuse(self, *_: Any) -> NoReturn:
+    def refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Raise ConfigError for a use that needs the network's layers or weights."""
         raise ConfigError(
             "This model runs on ONNX Runtime, so it cannot be trained, converted or asked for its inner values. "

@@ -132,7 +132,7 @@ class DuplicateRowTrainValidSplitter:
         records = np.ascontiguousarray(batch_to_columns(rows)["x"]).view(build_record_dtype(table))
         fields = (records[f"f{i}"].reshape(len(earlier), -1) for i, column in enumerate(table) if not column.origin)
         measurements = sum((x % 1 > 0).sum(axis=1) for x in fields if x.dtype.kind == "f")
-        is_copy = (measurements >= MIN_MEASUREMENTS) | self._packing._corrections.has_varied_rows
+        is_copy: Array = (measurements >= MIN_MEASUREMENTS) | self._packing._corrections.has_varied_rows
         return is_copy & (earlier < MAX_COPIES)
 
     def _sample(self, rows: pa.RecordBatch, priorities: Array, is_training: Array) -> None:

@@ -100,8 +100,9 @@ def build_data_info(
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
+        mean, std = spec.mean, spec.std
         spec = imply_pixel_scale(spec) if spec.image != "none" else spec
-        preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)
+        preprocess = build_channel_normalizer(spec, mean, std, shape)
     if packing.features.kind == "table":
         preprocess = _fit_tabular_encoder(packing, stats, preprocess, value_counts)
         shape = preprocess.shape

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.fields import COUNT, NATURAL, check_choice
-from sparkdl._base.omissions import OverridableDefaultInt
+from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultInt, check_choice
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text

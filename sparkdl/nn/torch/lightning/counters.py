@@ -54,8 +54,9 @@ class CounterTable:
             self._varies_in_epoch |= in_epoch != later
         if len({variant.trace.parameters for variant in self.variants.values()}) != 1:
             raise ConfigError(f"{RULE}; this one trains other parameters in some steps.")
-        self.columns = [(key, slot) for key, variant in self.variants.items() for slot in sorted(variant.slots)]
-        self.columns += [(key, None) for key in self.variants if len(self.variants) > 1]
+        slots = [(key, slot) for key, variant in self.variants.items() for slot in sorted(variant.slots)]
+        switches = [(key, None) for key in self.variants if len(self.variants) > 1]
+        self.columns: list[tuple[Any, Slot | None]] = [*slots, *switches]
 
     def _add(self, counters: Counters) -> Trace | None:
         with contextlib.suppress(Exception):  # the fit may never reach these counters

@@ -99,7 +99,7 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         """Describe the operations so far that lead to `loss`."""
         needed = {id(loss): loss}
         operations = []
-        numbers = {}
+        numbers: dict[Slot, float] = {}
         for place, arguments, result in reversed(self._calls):
             if any(id(y) in needed for y in list_tensors(result)):
                 needed |= {id(x): x for x in arguments if isinstance(x, torch.Tensor)}
@@ -119,7 +119,7 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
 
 def _is_number(value: Any) -> bool:
-    return isinstance(value, Real) and not isinstance(value, bool) and value == value
+    return not isinstance(value, bool) and isinstance(value, Real) and value == value
 
 
 def _is_in_submodule() -> bool:

@@ -52,7 +52,7 @@ def create_view(module: Any) -> Any:
 
     What the proxy logs goes to the dict `trainer.logged`.
     """
-    trainer = TrainerStandIn(
+    trainer: TrainerStandIn = TrainerStandIn(
         datamodule=SimpleNamespace(train_dataloader=lambda: trainer.train_dataloader),
         logged={},
         **dict.fromkeys(("model", "lightning_module"), module),
