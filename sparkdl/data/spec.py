@@ -407,6 +407,11 @@ class DataSpec:
         return self.task_name == GENERATION
 
     @property
+    def splits_by_prompt(self) -> bool:
+        """Whether the random split keeps all answers to a prompt on one side."""
+        return self.has_answers and self.reading.splits_by_prompt and not self.key
+
+    @property
     def label_position(self) -> str:
         """The unit of a label with many classes per row: "pixel" or "step". Empty for other labels."""
         return "pixel" if self.has_masks else "step" if self.has_steps else ""

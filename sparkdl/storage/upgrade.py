@@ -51,6 +51,8 @@ FIRST_KINDS = frozenset({
     "sigmoid", "silu", "simplernn", "softmax", "softmax_cross_entropy", "softplus", "tanh", "transformer_block",
     "triplet", "up_sample2d", "zero_pad2d", "zeros",
 })  # fmt: skip
+# The tasks whose names were once free for custom tasks, and the reading options that came with them in 0.6.0 and 0.7.0.
+LATER_TASKS = {"segmentation": set[str](), "tagging": {"preserves_images"}, "generation": {"preserves_images"}}
 # The `ReadingOptions` that each version of the defaults switched on.
 READING_SINCE = {
     2: ("adapts_encodings", "embeds_identifiers", "checks_grouped_split", "detects_text"),
@@ -289,10 +291,9 @@ def _mark_text_columns(data: Any, release: str | None) -> Any:
 
 def _upgrade_data(data: dict[str, Any]) -> dict[str, Any]:
     spec = dict(data["spec"])
-    name = spec.get("task")
-    # Segmentation came with the reading options in 0.6.0, and the other tasks with "preserves_images" in 0.7.0.
-    was_built_in = "reading" in data and (name == "segmentation" or "preserves_images" in data["reading"])
-    if name in ("segmentation", "tagging", "generation") and (data.get("replaces_task") or not was_built_in):
+    name = spec.get("task", "")
+    was_built_in = "reading" in data and LATER_TASKS.get(name, set()) <= data["reading"].keys()
+    if name in LATER_TASKS and (data.get("replaces_task") or not was_built_in):
         spec["task"] = f"custom_{name}"
     reading = _list_stored_reading(spec.pop("defaults_version", 1)) | data.get("reading", {})
     return data | {"spec": spec, "reading": reading}

@@ -322,6 +322,13 @@ class Task(TaskLifecycle, ABC):
             )
         return replace(first, spec=replace(first.spec, tags=tags))
 
+    def scores_in_windows(self, net: Layer) -> bool:
+        """Return whether rows that are too long for the network are divided instead of truncated.
+
+        :meta private:
+        """
+        return False
+
     def divide_examples(self, examples: Any, data: DataInfo, out_shape: Shape) -> Any:
         """Divide the examples that are too long for a trained network, so that evaluation reads all their steps.
 

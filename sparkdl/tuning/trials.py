@@ -23,6 +23,7 @@ from sparkdl.config.choices import BRIEF_SCHEMA, SCHEMA, ModelConfig
 from sparkdl.config.sections import TuneConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
@@ -188,7 +189,7 @@ class TrialFactory:
             fit_settings = replace(fit_settings, training=replace(training, recipe=bool(training.recipe)))
         shared = self.shard_cache.request
         # Stored weights keep their way of tuning, and a language model may try any rate.
-        is_free = self.start.weights is None and not settings.data.has_answers
+        is_free = self.start.weights is None and get_label_kind(settings.data).modality != "chat"
         request = resolve_arguments(
             shared.data,
             settings.data,

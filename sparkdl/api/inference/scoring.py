@@ -409,7 +409,7 @@ class Scorer:
         """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time."""
         unseen = Counter[str]()
         missing = Counter[str]()
-        reports_cuts |= not self.data.spec.has_steps or self.model.net.has_varying_outputs  # no windows
+        reports_cuts |= not self.bound_task.scores_in_windows(self.model.net)
         rows = 0
         for given in batches:
             spec = self.data.scoring_spec

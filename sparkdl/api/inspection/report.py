@@ -21,6 +21,7 @@ from sparkdl.api.inspection.importance import _measure_importance
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.storage.outputs import write_file
@@ -89,7 +90,7 @@ def build_report(
         about = describe_fit(scorer.model, scorer.data, {})
         record = build_dashboard_data_from_history(name_fit(scorer.data.spec), history, about)
     record = {**record, **(outcome or {})}
-    if data is not None and scorer.data.spec.has_answers:
+    if data is not None and _shows_answers(scorer.data.spec):
         rows = data.rows if isinstance(data, TrainingRows) else data
         answered = record | {"answers": describe_answers(scorer, sample_rows(scorer, rows, most=CANDIDATES))}
         return ModelReport((answered,))
@@ -107,7 +108,11 @@ def build_report(
 
 def can_analyze_errors(spec: DataSpec, data: Any) -> bool:
     """Return whether a report on `data` has aggregates such as a confusion matrix, besides single rows."""
-    return data is not None and not isinstance(data, TrainingRows) and not spec.has_answers
+    return data is not None and not isinstance(data, TrainingRows) and not _shows_answers(spec)
+
+
+def _shows_answers(spec: DataSpec) -> bool:
+    return get_label_kind(spec).modality == "chat"
 
 
 def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:

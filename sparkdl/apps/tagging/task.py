@@ -74,6 +74,9 @@ class Tagging(PositionClasses):
     def make_examples(self, data: Any, spec: DataSpec) -> Any:
         return join_word_rows(data, spec)
 
+    def scores_in_windows(self, net: Layer) -> bool:
+        return not net.has_varying_outputs
+
     def divide_examples(self, examples: Any, data: DataInfo, out_shape: Shape) -> Any:
         if isinstance(data.spec.columns.get(data.spec.features[0]), TaggedText):
             return examples

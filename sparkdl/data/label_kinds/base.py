@@ -105,6 +105,10 @@ class LabelKind(ABC):
         """Flatten stored labels to classes (M,) and their row indices (M,), which are None for one class per row."""
         return stored, None
 
+    def drop_marks(self, spec: DataSpec, counts: dict[Any, int]) -> DataSpec:
+        """Remove the values that mark missing labels from `counts`, in place, and return a spec that names them."""
+        return spec
+
     def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:
         """Build the label map from the count of each label, extending the declared or stored classes `known`."""
         return LabelMap.fit(counts) if known is None else known.extend(counts)

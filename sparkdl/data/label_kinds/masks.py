@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -27,6 +29,11 @@ from sparkdl.data.storage_fields import (
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.payloads import MASK_DTYPE
 from sparkdl.data.vision.values import holds_image_files
+
+log = logging.getLogger(__name__)
+
+VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
+MAX_ABSENT_CLASSES = 30  # of a data set whose masks are used in part
 
 
 class Masks(Positions):
@@ -66,6 +73,17 @@ class Masks(Positions):
         masks = to_matrix(stored, np.int32)
         is_labeled = masks != spec.unlabelled
         return pa.array(masks[is_labeled]), np.repeat(np.arange(len(masks), dtype=np.int32), is_labeled.sum(axis=1))
+
+    def drop_marks(self, spec: DataSpec, counts: dict[Any, int]) -> DataSpec:
+        """Make 255 or a negative value unlabeled if it stands apart from the class numbers."""
+        marks = [label for label in counts if label == VOID or label < 0]
+        others = counts.keys() - marks
+        is_apart = len(others) > 1 and max(others) < min(VOID - 1, 2 * len(others) + MAX_ABSENT_CLASSES)
+        if spec.unlabelled is not None or len(marks) != 1 or not is_apart:
+            return spec
+        log.info("the mask value %d marks unlabeled pixels. To learn it as a class, list it in `classes`", marks[0])
+        del counts[marks[0]]
+        return replace(spec, unlabelled=marks[0])
 
     def imply_classes(self, count_outputs: Callable[[], int]) -> list[int] | None:
         return list(range(max(2, count_outputs())))

@@ -99,7 +99,7 @@ class DuplicateRowTrainValidSplitter:
         `valid` is true if the block was initially assigned to the validation set.
         """
         spec = self._packing.spec
-        is_grouped = spec.key or (spec.has_answers and spec.reading.splits_by_prompt)
+        is_grouped = spec.key or spec.splits_by_prompt
         splits_copies = spec.random_valid_fraction and not is_grouped
         is_sampled = self._packing.features.table or spec.target != "classes"
         if not splits_copies and (valid or not is_sampled):

@@ -351,7 +351,7 @@ class _ShardFormatConverter:
             valid = is_later
         elif spec.valid_column is not None:
             valid = np.asarray(keys[spec.valid_column].to_numpy(zero_copy_only=False))
-        elif spec.has_answers and spec.reading.splits_by_prompt and not spec.key:
+        elif spec.splits_by_prompt:
             valid = validation_mask(hash_prompts(self._stored["v"]), spec.random_valid_fraction)
         else:
             valid = validation_mask(h, spec.random_valid_fraction, moved=self._packing._corrections.moved)

@@ -39,8 +39,6 @@ log = logging.getLogger(__name__)
 
 SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
 SKEW_SIGMAS = 6.0  # and by this many standard deviations
-VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
-MAX_ABSENT_CLASSES = 30  # of a data set whose masks are used in part
 NO_ROWS = "the data have no rows. Check the data path and any row filter or date range applied to the input."
 
 
@@ -106,10 +104,10 @@ def build_data_info(
     if packing.features.kind == "table":
         preprocess = _fit_tabular_encoder(packing, stats, preprocess, value_counts)
         shape = preprocess.shape
-    if spec.has_masks and is_new:
+    if is_new:
         stats._check_palettes(spec)
-    if spec.has_masks and labels is None:
-        spec = _drop_void_class(stats, spec)
+    if labels is None:
+        spec = get_label_kind(spec).drop_marks(spec, stats.labels or {})
     labels = _fit_label_map(stats, spec, labels) if spec.target == "classes" else None
     return DataInfo(
         spec,
@@ -240,19 +238,6 @@ def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str
     if stats.dropped == stats.rows:
         raise DataError(f"After skipping invalid rows, no usable row is left: {summary} Fix these values in the data.")
     return summary.partition(" (")[0]  # the model stores it, and the reasons may quote values
-
-
-def _drop_void_class(stats: DatasetStats, spec: DataSpec) -> DataSpec:
-    """Make 255 or a negative value unlabeled, in `stats` too, if it stands apart from the masks' class numbers."""
-    counts = stats.labels or {}
-    marks = [label for label in counts if label == VOID or label < 0]
-    others = counts.keys() - marks
-    is_apart = len(others) > 1 and max(others) < min(VOID - 1, 2 * len(others) + MAX_ABSENT_CLASSES)
-    if spec.unlabelled is not None or len(marks) != 1 or not is_apart:
-        return spec
-    log.info("the mask value %d marks unlabeled pixels. To learn it as a class, list it in `classes`", marks[0])
-    del counts[marks[0]]
-    return replace(spec, unlabelled=marks[0])
 
 
 def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from sparkdl._base.sources import SettingSource
 from sparkdl.config.settings import get_run_options
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.errors import ConfigError
@@ -42,7 +43,7 @@ def choose_tuning(
         return settings
     if not (peak >= MIN_FULL_LR if weights is None else _is_fully_tuned(read_stored_spec(weights))):
         return settings
-    if spec.has_answers:
+    if get_label_kind(spec).modality == "chat":
         raise ConfigError(
             f"A language model trains LoRA adapters, which need a learning rate of at least 1e-4; got {given['lr']:g}. "
             'Omit optimizer.lr, or set model.tune = "lora" to keep that rate.'

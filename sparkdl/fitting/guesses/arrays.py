@@ -13,7 +13,8 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
 from sparkdl.data import Categories, DataInfo, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.spec import TAGGING, DataSpec
+from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST, holds_history
@@ -53,7 +54,7 @@ def describe_lists(
         return replace(spec, columns={spec.features[0]: Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS))})
     if is_open and depth == 1 and (lists := (column := profile()).lists) and lists.is_discrete and not lists.is_signal:
         longest = max(_measure_lengths(measure, column)[1], 2)
-        keeps_last = holds_history(column.name, lists, spec.task_name == TAGGING)
+        keeps_last = holds_history(column.name, lists, get_label_kind(spec).task is not None)
         items = Categories(length=longest, padding=lists.padding, keeps_last=keeps_last)
         return replace(spec, columns={spec.features[0]: items})
     if not depth:

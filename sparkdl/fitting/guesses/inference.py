@@ -36,7 +36,7 @@ from sparkdl.fitting.guesses.reading import sample_and_profile
 from sparkdl.fitting.guesses.row_ids import list_row_ids
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.tasks import Task
-from sparkdl.tasks.registry import CLASSIFICATION
+from sparkdl.tasks.registry import CLASSIFICATION, takes_classes
 
 log = logging.getLogger(__name__)
 
@@ -178,4 +178,4 @@ def _infer_task(
         return holds_classes(spec.label_name, sample, columns, given.modality, read_labels)
 
     task = infer_task(spec, dtype, read_batches(), family, count_rows=count, are_classes=are_classes)
-    return task, task is CLASSIFICATION and bool(given.has_row_labels or suggest_other_task(seen - {None}))
+    return task, takes_classes(task.default_loss) and bool(given.has_row_labels or suggest_other_task(seen - {None}))

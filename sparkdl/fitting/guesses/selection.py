@@ -11,7 +11,7 @@ from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import get_run_options
 from sparkdl.data.label_kinds.base import LabelKind
 from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
-from sparkdl.data.spec import GENERATION, SCALING
+from sparkdl.data.spec import SCALING
 from sparkdl.nn.zoo.families import TABLE_NETWORKS, get_image_side
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, TASKS
@@ -124,7 +124,8 @@ class Selection(NamedTuple):
     @property
     def reads_table(self) -> bool:
         """Whether the network is a built-in one for tables, so that the inferred column kinds apply."""
-        is_other = self.modality or self.tagged or self.takes_images or self.shape or self.task == GENERATION
+        modality = self.modality or (self.label_kind and self.label_kind.modality)
+        is_other = modality or self.tagged or self.takes_images or self.shape
         return self.network in (None, DEFAULT, *TABLE_NETWORKS) and not is_other
 
     @property

@@ -16,6 +16,7 @@ import numpy as np
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.typing import Array
 from sparkdl.backends import Shards
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.fitting.recipes.inputs import choose_input_recipe
 from sparkdl.fitting.shards.dataset import Dataset
 from sparkdl.fitting.shards.sample import read_weighted_rows
@@ -56,7 +57,8 @@ def check_int8(fit_spec: FitSpec, dataset: Dataset) -> Int8Choice:
     training = fit_spec.training
     encoders = find_encoders(fit_spec.model.net, info.shape).values()
     # Such encoders pass on some batches and fail on others. Every language model has the flag, and is measured.
-    if not info.spec.has_answers and any(getattr(each.layer, "has_outliers", False) for each in encoders):
+    has_outliers = any(getattr(each.layer, "has_outliers", False) for each in encoders)
+    if has_outliers and get_label_kind(info.spec).modality != "chat":
         return Int8Choice(OUTLIERS)
     tokens = (info.lengths and info.lengths.mean_tokens) or BATCH_TOKENS
     rows = math.ceil(BATCH_TOKENS / tokens)

@@ -22,7 +22,7 @@ SETUP_BRANCHES = Counter(
     {
         # They match the user's arguments with a task, its network and its recipe.
         "fitting/recipes/selection.py": 1,
-        "fitting/arguments/request.py": 1,
+        "api/specs.py": 1,
         "config/load.py": 2,
         "ml/arguments.py": 1,
         "tuning/settings.py": 1,
