@@ -918,7 +918,7 @@ OPTIMIZERS = [
     OptimizerCase("adam-decay-all", optim.Adam(weight_decay=0.01, exclude_vectors=False)),
     OptimizerCase("adamw", optim.AdamW()),
     OptimizerCase("adamw-exclude", optim.AdamW(exclude=("*/W",))),
-    OptimizerCase("adamw-rates", optim.AdamW(rates={"W": 1.0, "*": 0.5})),
+    OptimizerCase("adamw-rates", optim.AdamW(rates={"*W": 1.0, "*": 0.5})),
     OptimizerCase("nadam", optim.Nadam()),
     OptimizerCase("nadam-decoupled", optim.Nadam(weight_decay=0.01, decoupled=True)),
     OptimizerCase("lars", optim.LARS()),

@@ -150,6 +150,8 @@ def test_a_search_finds_the_rate_that_learns(name, case):
     # The encoder has random weights and learns slowly, and an untrained forecaster already repeats the season.
     if name in ("text_pairs", "forecasting"):
         options["training"] |= {"epochs": 6}
+    if name == "text_pairs":  # the answers of a topic are interchangeable, so only the loss shows what is learned
+        options["monitor"] = "val_loss"
     net = {**case.model, "bags": 2} if name in BAGGED else case.model
     result = search(case.make_rows(ROWS, 0), net, spec, {"optimizer.lr": [1e-9, 3e-3]}, **options)
     assert result.model.bound_task.name == name
