@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from sparkdl._base.codec.toml import to_toml
+from sparkdl._base.codec.toml import format_toml_value, to_toml
 from sparkdl._base.sources import DEFAULT
 from sparkdl._base.text import format_table
 from sparkdl.errors import ConfigError
@@ -128,8 +127,7 @@ def format_rows(settings: ResolvedSettings, max_chars: int) -> list[tuple[str, s
     """Return the key, the shortened value and the source of each setting, with the unchanged defaults last."""
     rows = []
     for key, setting in settings.items():
-        rounded = json.loads(json.dumps(setting.value), parse_float=lambda number: float(f"{float(number):.6g}"))
-        text = json.dumps(rounded, ensure_ascii=False)
+        text = format_toml_value(setting.value, digits=6)
         rows.append((key, text if len(text) <= max_chars else f"{text[: max_chars - 3]}...", setting.source))
     return sorted(rows, key=lambda row: row[2] == DEFAULT.name)
 

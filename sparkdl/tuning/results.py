@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._base.codec.toml import to_toml
+from sparkdl._base.codec.toml import format_toml_value, to_toml
 from sparkdl._base.text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.nn.summary import UnquotedReprString
@@ -113,5 +112,5 @@ def format_trial_line(record: TrialRecord) -> str:
 
 
 def _format_table_cell(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False)
+    text = format_toml_value(value)
     return text if len(text) <= MAX_CELL_CHARS else f"{text[: MAX_CELL_CHARS - 3]}..."

@@ -103,7 +103,6 @@ LIBRARIES = {
     "obstore": {"storage"},
     "cryptography": {"comm", "storage"},
     "tomli": {"_base"},
-    "tomli_w": {"_base"},
     "filelock": {"compiled"},
     "matplotlib": {"_base", "storage", "api", "lake", "train", "planner"},
     "PIL": {"_base"},
