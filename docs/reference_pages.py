@@ -113,13 +113,22 @@ def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator
         for module, names in modules.items():
             for name in names:
                 obj = getattr(importlib.import_module(module), name)
-                if inspect.isclass(obj) or inspect.isfunction(obj):
+                if inspect.isclass(obj) and (first := _find_first_path(name, obj)) != f"{module}.{name}":
+                    yield f"\n``{module}.{name}`` is :class:`{first}`.\n"
+                elif inspect.isclass(obj) or inspect.isfunction(obj):
                     yield f".. auto{'class' if inspect.isclass(obj) else 'function'}:: {module}.{name}"
                     if name in WITH_UNLISTED_BASE:
                         yield "   :inherited-members:"
                 else:
                     yield f".. py:data:: {module}.{name}"
         yield "```"
+
+
+def _find_first_path(name: str, obj: type) -> str:
+    """Return the path under which the reference describes a class that several packages export."""
+    sections = (*API["user"].values(), *API["extension"].values())
+    modules = (module for section in sections for module, names in section.items() if name in names)
+    return next(f"{module}.{name}" for module in modules if getattr(importlib.import_module(module), name) is obj)
 
 
 def _render_choices(choice: ClassRegistry) -> Iterator[str]:

@@ -352,7 +352,8 @@ def test_retraining_reads_numbers_stored_as_text(spark, tmp_path):
     }
     config = from_dict(sections, folder=str(tmp_path))
     assert retrain(config, "3", spark=spark).decision == "promoted"
-    assert "y" in classify_columns(spark.read.parquet(str(tmp_path / "lake")), config.data.spec, "values")[0].numbers
+    rows = spark.read.parquet(str(tmp_path / "lake"))
+    assert "y" in classify_columns(rows, config.data.spec, "values", has_tags=False)[0].numbers
 
 
 @pytest.mark.parametrize(
