@@ -114,7 +114,7 @@ def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator
             for name in names:
                 obj = getattr(importlib.import_module(module), name)
                 if inspect.isclass(obj) and (first := _find_first_path(name, obj)) != f"{module}.{name}":
-                    yield f"\n``{module}.{name}`` is :class:`{first}`.\n"
+                    yield f".. py:class:: {module}.{name}\n   :no-index:\n\n   The same class as :class:`{first}`.\n"
                 elif inspect.isclass(obj) or inspect.isfunction(obj):
                     yield f".. auto{'class' if inspect.isclass(obj) else 'function'}:: {module}.{name}"
                     if name in WITH_UNLISTED_BASE:
