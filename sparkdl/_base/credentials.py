@@ -11,11 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from sparkdl._base.logs import inform
 from sparkdl._base.sql_keys import find_key_literals
-from sparkdl.errors import SparkdlError, TrainingError
-
-log = logging.getLogger(__name__)
+from sparkdl.errors import ConfigError, SparkdlError, TrainingError
 
 MASK = "***"
 SQL_MASK = "***masked***"  # a query may contain a plain *** as data
@@ -58,6 +55,9 @@ _SQL_TOKEN = re.compile(
 _SQL_CONNECTION_SECRET = re.compile(rf"""({_SQL_SECRET_NAME}=)(\{{[^}}]*\}}|\\'.*?\\'|[^\s;&'"]+)""", re.I)
 _SQL_LITERAL = re.compile(r"""^(r?(?:''|\\?['"]|))(.*?)(''|\\?['"]|)$""", re.I | re.S)
 _SQL_NON_SECRET = re.compile(r"[%_.*+]*|\$\{[^}]*\}|\(.*\)|\(?\[\^.*")  # wildcards, variables and regex groups
+# Java's syntax, or any other escape sequence, which stays as it is.
+_JAVA_SYNTAX = re.compile(r"\\Q(?P<quoted>.*?)(\\E|$)|\(\?<(?=\w)|\(\?i\)|\\.|\[(?=[^\]\\]*(\[|&&))", re.S)
+_PYTHON_SYNTAX = {"(?<": "(?P<", "(?i)": "", r"\z": r"\Z"}
 
 _known_secrets: set[str] = set()
 _known_keys: set[str] = set()  # the secrets that are keys in SQL
@@ -141,13 +141,27 @@ def is_masked(value: object) -> bool:
 
 
 def add_site_patterns(for_options: Mapping[str, str], for_text: Mapping[str, str]) -> None:
-    """Also mask what a Spark session's redaction settings match. Each mapping is from setting to regular expression."""
+    """Also mask what a Spark session's redaction settings match. Each mapping is from setting to regular expression.
+
+    Raises:
+        ConfigError: If an expression has Java syntax without a translation.
+    """
     for patterns, settings in ((_site_option_patterns, for_options), (_site_text_patterns, for_text)):
         for key, expression in settings.items():
             try:
-                patterns.add(re.compile(expression))
+                # Java allows the flag anywhere. Applying it to the whole expression can only mask more.
+                patterns.add(re.compile(_JAVA_SYNTAX.sub(_translate_java, expression), re.I * ("(?i)" in expression)))
             except re.error as e:
-                inform(log, "sparkdl cannot apply %s, because Python does not support its syntax: %s", key, e)
+                raise ConfigError(
+                    f"sparkdl cannot apply {key}, so its messages could show what that setting hides: {e.msg}. Use "
+                    r"syntax that Java and Python share, such as [0-9] instead of \p{Digit}."
+                ) from None
+
+
+def _translate_java(match: re.Match[str]) -> str:
+    if match[0] == "[":  # Python would accept them, with another meaning
+        raise re.error("nested character classes")
+    return _PYTHON_SYNTAX.get(match[0], match[0]) if match["quoted"] is None else re.escape(match["quoted"])
 
 
 def _filter_pyspark_error_logs() -> None:

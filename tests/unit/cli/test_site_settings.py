@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from sparkdl.__main__ import main
+from sparkdl._base import credentials
 from sparkdl._base.security import get_security, parse_security
 from sparkdl.cli._hadoop_site import read_hadoop_site
 from sparkdl.data.shards import writer
+from sparkdl.errors import ConfigError
 from tests.support.s3 import run_s3_server
 from tests.support.spark_processes import environment
 
@@ -86,3 +88,13 @@ def test_hadoop_files_are_found_through_spark_env_and_expanded(tmp_path: Path, m
         "<property><name> b </name><value>${a}/${env.ABSENT:-x}</value></property></configuration>"
     )
     assert read_hadoop_site() == {"spark.hadoop.a": "made-up", "spark.hadoop.b": "made-up/x"}
+
+
+@pytest.mark.parametrize("pattern", [r"pin|(?i)CARD-\d+", r"(?<kind>card)-\d+\z", r"\Qcard-\E\d+"])
+def test_redaction_patterns_in_java_syntax_are_applied_or_refused(pattern, monkeypatch):
+    monkeypatch.setattr(credentials, "_site_text_patterns", set())
+    parse_security({"spark.redaction.string.regex": pattern})
+    assert credentials.mask_known_text("bad card-123") == "bad ***"
+    for unsupported in (r"card-\p{Digit}+", "[a-z&&[^b]]"):
+        with pytest.raises(ConfigError, match=r"spark\.redaction\.string\.regex"):
+            parse_security({"spark.redaction.string.regex": unsupported})
