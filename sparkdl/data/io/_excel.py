@@ -28,6 +28,7 @@ MAX_EXACT_INTEGER = 2**53
 # The point in 1.234 could be taken for a thousands separator, unlike that in 1.2340.
 THREE_DECIMALS = r"-?[1-9]\d{0,2}\.\d{3}"
 MIN_SHARED_NAMES = 0.6  # share of a sheet's header from which another sheet may continue it
+MAX_COVER_ROWS, MIN_HEIGHT_RATIO = 30, 10  # of a first sheet that may only introduce or summarize another
 MAX_UNCALCULATED = 0.2  # share of a column's cells that may count as missing
 
 
@@ -52,7 +53,7 @@ class CellTypes(NamedTuple):
 
 
 def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tuple[bytes, CellTypes]:
-    """Convert a sheet of an Excel or OpenDocument workbook. The default is the first visible sheet with any cells."""
+    """Convert a sheet of an Excel or OpenDocument workbook. The default is the first visible sheet with data."""
     with require_package("python-calamine", f"Reading the Excel workbook {name}"):
         import python_calamine as calamine
 
@@ -68,7 +69,8 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
             if len(filled) > 1:
                 heads = {title: workbook.get_sheet_by_name(title).to_python(nrows=HEAD_ROWS) for title in filled}
                 _require_distinct_sheets(heads, name)
-                inform(log, "%s has other tables or notes in %s. Only the sheet %r is read", name, filled[1:], sheet)
+                sheet = _choose_sheet(heads[sheet], {t: workbook.get_sheet_by_name(t).height for t in filled}, name)
+                inform(log, "%s has the sheets %s, with different columns. Only %r is read", name, filled, sheet)
         elif sheet not in workbook.sheet_names:
             raise ConfigError(f"The option sheet must be one of {workbook.sheet_names} for {name}; got {sheet!r}.")
         cells = workbook.get_sheet_by_name(sheet)
@@ -85,6 +87,19 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
     columns = list(zip(*rows, strict=True))
     csv.writer(text, quoting=csv.QUOTE_ALL).writerows(zip(*map(_format_column, columns), strict=True))
     return text.getvalue().encode(), _find_cell_types(columns)._replace(uncalculated=uncalculated)
+
+
+def _choose_sheet(first_rows: list[list[Any]], heights: Mapping[str, int], name: str) -> str:
+    """Return the first sheet, or a far longer one if the first only has notes. Raise DataError if it has a table."""
+    first, longest = next(iter(heights)), max(heights, key=heights.__getitem__)
+    if heights[first] > MAX_COVER_ROWS or heights[longest] < MIN_HEIGHT_RATIO * heights[first]:
+        return first
+    if all(len(row) - row.count("") < 2 and all(isinstance(cell, str) for cell in row) for row in first_rows):
+        return longest
+    raise DataError(
+        f"The first sheet {first!r} of {name} has {heights[first]} rows, and {longest!r} has {heights[longest]:,}. "
+        f'Set the option sheet to one of them, as in DataFiles(path, options={{"sheet": "{longest}"}}). {OPTION_HELP}'
+    )
 
 
 def _require_distinct_sheets(heads: Mapping[str, list[list[Any]]], name: str) -> None:

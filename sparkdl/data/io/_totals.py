@@ -1,10 +1,11 @@
-"""Recognition of the totals row that ends a spreadsheet or its CSV export."""
+"""Recognition of the totals, their footnotes and the subtotals of a spreadsheet or its CSV export."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -13,24 +14,58 @@ from sparkdl.data.io.values import NUMBER_FORMATS, parse_values
 NAME = re.compile(
     r"(?i)\W*((grand |overall )?total[es]?( g[eé]n[eé]ral)?|sum(me|a)?|gesamt\w*|totaal|итого|[合总総][計计])\W*"
 )
+SUBTOTAL = r"(?i)\b(sub-?|sous-)?total\b|summe\b|[小合][計计]"
+NAME_COLUMNS = 3  # the first ones, which may name a subtotal
+MAX_FOOTNOTES = 20
 TOLERANCE = 1e-3  # relative, because the cells of an export are rounded
 MIN_TERMS = 5  # of sums without a name. Fewer may add up by chance.
 
 
-def split_off_totals(
-    batches: Iterable[pa.RecordBatch], totals: list[str | None], at_start: bool
-) -> Iterator[pa.RecordBatch]:
-    """Yield the batches that end a file, except for a last row of totals, whose cells are appended to `totals`."""
+def split_off_totals(batches: Iterable[pa.RecordBatch], totals: list[str], at_start: bool) -> Iterator[pa.RecordBatch]:
+    """Yield the batches that end a file, without the rows that sum others. Append their `join_cells` to `totals`."""
     tail: list[pa.RecordBatch] = []
     for batch in filter(len, batches):
         tail.append(batch)
         if len(tail) > 2:
             at_start = False
             yield tail.pop(0)
-    if tail and _ends_with_totals(pa.Table.from_batches(tail), at_start):
-        totals += [column[-1].as_py() for column in tail[-1].columns]
-        tail[-1] = tail[-1][:-1]
-    yield from tail
+    if not tail:
+        return
+    rows = pa.Table.from_batches(tail)
+    for position in reversed(range(min(NAME_COLUMNS, rows.num_columns))) if at_start else ():  # inner groups first
+        if subtotals := _find_subtotals(rows, rows.column(position)):
+            totals += join_cells(rows.take(subtotals)).to_pylist()
+            rows = rows.take(np.delete(np.arange(len(rows)), subtotals))
+    for end in range(len(rows), max(0, len(rows) - MAX_FOOTNOTES), -1):
+        if _ends_with_totals(rows[:end], at_start):
+            totals += join_cells(rows[end - 1 :]).to_pylist()
+            rows = rows[: end - 1]
+            break
+        cells = [column[end - 1].as_py() for column in rows.columns if column[end - 1].is_valid]
+        if not (len(cells) == 1 < rows.num_columns and re.search(r"[^\W\d]", cells[0])):  # no footnote
+            break
+    yield from rows.to_batches()
+
+
+def join_cells(rows: pa.Table) -> pa.ChunkedArray:
+    """Return one string for each row of text cells, by which equal rows are recognized."""
+    return pc.binary_join_element_wise(*rows.columns, "\x1f", null_handling="replace")
+
+
+def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
+    """Return the rows with a name such as "North Total", provided that each sums the rows since the previous one."""
+    ends = pc.indices_nonzero(pc.match_substring_regex(names, SUBTOTAL)).to_pylist()
+    found = list[int]()
+    for start, end in zip([-1, *ends], ends, strict=False):
+        group = rows[start + 1 : end + 1]
+        if len(group) == 1 and found:  # the total of the subtotals
+            continue
+        # Without a gap, a plain "Total" is a category, as in official statistics.
+        is_category = NAME.fullmatch(names[end].as_py()) and all(column[-1].is_valid for column in group.columns)
+        if is_category or not any(c[-1].is_valid and _ends_with_sum(c, True, 1) for c in group.columns):
+            return []
+        found.append(end)
+    return found if len(found) > 1 and found[-1] + 1 > 2 * len(found) else []
 
 
 def _ends_with_totals(rows: pa.Table, is_whole_file: bool) -> bool:

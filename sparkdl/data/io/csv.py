@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
+from sparkdl.data.io._totals import join_cells
 from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines
 from sparkdl.data.io.normalize import NUMBER, normalize_string
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
@@ -336,8 +337,8 @@ class CsvParser:
             table = table.filter(reduce(pc.or_, (column.is_valid() for column in table.columns)))
         if marker := options.null_value:
             table = pa.table([pc.if_else(pc.equal(c, marker), None, c) for c in table.columns], schema=table.schema)
-        if layout.totals and [cell for column in table.columns for cell in column[-1:].to_pylist()] == [*layout.totals]:
-            table = table[:-1]
+        if layout.totals:
+            table = table.filter(pc.invert(pc.is_in(join_cells(table), pa.array(layout.totals))))
         return table
 
     def _drop_repeated_header_rows(self, table: pa.Table) -> pa.Table:

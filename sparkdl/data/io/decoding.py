@@ -46,7 +46,7 @@ class TextFileLayout:
         header: The fields of the header, if they differ from `names`.
         has_byte_order_mark: Whether the file starts with the mark of UTF-8.
         has_crlf: Whether its first row ends as on Windows.
-        totals: The cells of its last row, if that holds totals and is skipped.
+        totals: The joined cells of its rows of totals and their footnotes, which are skipped.
     """
 
     encoding: str | None = None
@@ -65,7 +65,7 @@ class TextFileLayout:
     header: tuple[str, ...] = ()
     has_byte_order_mark: bool = False
     has_crlf: bool = False
-    totals: Sequence[str | None] = ()
+    totals: Sequence[str] = ()
 
 
 @dataclass

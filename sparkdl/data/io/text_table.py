@@ -166,14 +166,14 @@ class CsvJsonReader:
             return replace(result, rescan=True)
         try:
             batches = self.parse(blocks, result.layout, result.state, split.at_start)
-            totals: list[str | None] = []
+            totals: list[str] = []
             has_sentences = result.layout.word_sep or result.layout.sentence_column
             if self.format == "csv" and self._skips_summaries and split.at_end and not has_sentences:
                 batches = split_off_totals(batches, totals, split.at_start)
             self._find_candidate_column_types(batches, result, split.cells)
             if totals and not (result.state.multiline and not complete):  # else the file is scanned again
                 result.layout = replace(result.layout, totals=totals)
-                result.state.warnings.add("ends with a totals row, which was skipped.")
+                result.state.warnings.add(f"has {len(totals)} totals row(s) and footnote(s), which were skipped.")
         except DataError as error:
             result.error = str(error)
             if isinstance(error, _LiteralQuoteError) and complete:

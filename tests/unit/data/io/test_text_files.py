@@ -211,3 +211,19 @@ def test_files_are_read_from_s3(tmp_path):
 def test_a_row_of_units_is_skipped(save, row, is_units):
     rows = read_rows(save(f"a,b,c\n{row}\n" + "1.5,2,x\n" * 9))
     assert rows == [{"a": 1.5, "b": 2, "c": "x"}] * 9 if is_units else len(rows) == 10
+
+
+@pytest.mark.parametrize(
+    ("rows", "kept"),
+    [
+        ("a,x,1 b,x,2 c,x,4 Total,,7 Source:ONS,, Provisional,,", "abc"),
+        ("a,x,1 b,x,2 Subtotal,,3 c,y,4 d,y,5 Subtotal,,9 Total,,12 Source:ONS,,", "abcd"),
+        ("a,x,1 b,x,2 x-Total,,3 c,y,4 d,y,5 e,y,1 y-Total,,10 f,z,7 z-Total,,7", "abcdef"),
+        ("a,x,1 b,x,2 Total,x,3 c,y,4 d,y,5 Total,y,9", "abTcdT"),
+        ("a,x,1 b,x,2 Total-Recall,x,3 c,y,4 d,y,5 Total-War,y,8", "abTcdT"),
+        ("a,x,1 b,x,2 c,x,4 d,,", "abcd"),
+    ],
+)
+def test_subtotals_and_the_footnotes_of_totals_are_skipped(save, rows, kept):
+    found = read_rows(save("\n".join(["shop,region,n", *rows.split(), ""])))
+    assert "".join(row["shop"][0] for row in found) == kept

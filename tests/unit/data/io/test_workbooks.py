@@ -142,3 +142,15 @@ def test_an_indented_table_is_found_below_its_title(write, caplog, indent, width
 def test_text_cells_that_would_lose_their_spelling_stay_text(write, cells, is_code):
     path = write([["code", "n"], *([cell, 1] for cell in cells)])
     assert read_columns(path)["code"] == (cells if is_code else [*map(float, cells)])
+
+
+@pytest.mark.parametrize("cover", [[["Sales"], ["Confidential"]], [["shops", "mean"], [40, 19.5]]], ids=str)
+def test_a_short_first_sheet_does_not_hide_the_data(tmp_path, cover):
+    with pd.ExcelWriter(tmp_path / "a.xlsx") as writer:
+        pd.DataFrame(cover).to_excel(writer, sheet_name="cover", header=False, index=False)
+        pd.DataFrame({"x": range(40), "y": 1}).to_excel(writer, sheet_name="rows", index=False)
+    if len(cover[0]) == 1:
+        assert read_columns(tmp_path / "a.xlsx")["x"] == [*range(40)]
+    else:
+        with pytest.raises(DataError, match='"sheet": "rows"'):
+            read_columns(tmp_path / "a.xlsx")
