@@ -19,6 +19,7 @@ ISO, DAY_FIRST, MONTH_FIRST, YEAR_FIRST = "iso", "day-first", "month-first", "ye
 NUMBER_FORMATS = (PLAIN, DECIMAL_POINT, DECIMAL_COMMA)
 TIME_FORMATS = (ISO, DAY_FIRST, MONTH_FIRST, YEAR_FIRST)
 ANY_ENDING = "*"
+SERIAL = "serial"  # the days since 30 December 1899, as spreadsheets count them
 
 # Missing values among numbers, booleans and times. A text column keeps these words.
 MISSING_MARKERS = (
@@ -49,7 +50,7 @@ _DATE_REGEXES = {
     DAY_FIRST: (
         rf"{_DAY}/{_MONTH}/{_ANY_YEAR}",
         rf"{_DAY}[-.]{_MONTH}[-.]{_YEAR}",
-        rf"{_WEEKDAY}{_ORDINAL}[-/ ]{_MONTH_NAME},?[-/ ]{_ANY_YEAR}",
+        rf"{_WEEKDAY}{_ORDINAL}(?:[-/ ]| of ){_MONTH_NAME},?[-/ ]{_ANY_YEAR}",
         rf"{_DAY}(?P<month>{'|'.join(MONTHS)}){_ANY_YEAR}",
     ),
     MONTH_FIRST: (

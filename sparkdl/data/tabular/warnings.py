@@ -22,7 +22,6 @@ from sparkdl.data.tabular.vocabulary import ValueCounts
 log = logging.getLogger(__name__)
 
 DATE_NAME = re.compile(r"(?i)(?<!up)(?<!candi)(?<!vali)(?<!man)date")
-SERIAL_DATES = (25_569, 60_000)  # 1970 to 2064, as spreadsheets count days
 MIN_SHARE = 0.9  # of the rows that must match for a warning
 MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 MIN_EMPTY_ROWS = 20  # in fewer rows, a feature may be missing by chance
@@ -35,8 +34,6 @@ def find_suspicious_columns(
 
     Columns whose type the user set explicitly (`declared`) get no warning about their type.
     """
-    numeric = (column.name for column in columns if column.kind.statistic == "joint")
-    samples = dict(zip(numeric, stats.sample.feature_matrix.T, strict=True))
     for column in columns:
         if column.origin:
             continue
@@ -48,11 +45,8 @@ def find_suspicious_columns(
             yield f"column {name!r} has no value in any training row. Remove it from data.features."
         elif name in declared:
             continue
-        elif counts is not None:
-            if warning := _build_identifier_warning(column, counts, present):
-                yield warning
-        elif name in samples and DATE_NAME.search(name) and not _is_outside_range(samples[name], *SERIAL_DATES):
-            yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
+        elif counts is not None and (warning := _build_identifier_warning(column, counts, present)):
+            yield warning
 
 
 def count_missing_values(columns: Sequence[TableColumn], records: Array) -> dict[str, int]:
@@ -73,10 +67,6 @@ def warn_of_empty_features(columns: Sequence[TableColumn], missing: Mapping[str,
             ", ".join(map(repr, empty)),
             f"{rows:,}",
         )
-
-
-def _is_outside_range(x: Array, low: float, high: float) -> bool:
-    return bool(((x < low) | (x > high)).any())
 
 
 def _build_pruning_warning(column: TableColumn, counter: ValueCounts, kept: pa.Table) -> str | None:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -18,11 +19,12 @@ from sparkdl._base.sources import SettingSource
 from sparkdl.data import Category, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.periods import find_period_starts, get_period
-from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
+from sparkdl.data.io.values import DECIMAL_COMMA, SERIAL, TIME_FORMATS
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
+from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS
 from sparkdl.data.tabular.string_columns import (
     Findings,
     apply_unit,
@@ -36,15 +38,17 @@ from sparkdl.data.tabular.string_columns import (
     list_number_warnings,
     may_hold_numbers_or_times,
 )
+from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.fitting.defaults.columns import Inference
-from sparkdl.fitting.guesses.misread import look_like_dates, reread_strings
+from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, measure_word_vectors
 
 log = logging.getLogger(__name__)
 
 SCALING_UNIT = re.compile("[%‰]|^\\W?[kKMB]$")  # without which a number has another size
+SERIAL_DATES = (25_569, 60_000)  # 1970 to 2064, as spreadsheets count days
 INFERRED = SettingSource("inferred from the rows", __name__)
 
 
@@ -53,7 +57,7 @@ class ColumnSample(NamedTuple):
 
     Attributes:
         fields: The Arrow fields of the features.
-        values: The first values of the strings, of the floats that are named like ids, and of the long vectors.
+        values: The first values of the strings, of the long vectors, and of the numbers named like ids or dates.
         attributes: The ML attributes of those vectors.
         formats: The value format that the reader of a text file has found for each column.
         units: The unit, or "", of each string column that may hold numbers or times.
@@ -89,6 +93,12 @@ def list_strings_and_ids(fields: Sequence[pa.Field]) -> tuple[list[str], list[st
     return strings, [f.name for f in fields if pa.types.is_floating(f.type) and IDENTIFIER_NAME.search(f.name)]
 
 
+def list_numeric_dates(fields: Sequence[pa.Field]) -> list[str]:
+    """List the numeric columns that are named like dates, unlike the amount "sales_to_date"."""
+    names = (field.name for field in fields if is_number(field.type) and DATE_NAME.search(field.name))
+    return [name for name in names if not re.search(r"(?i).to[ _-]?date", name)]
+
+
 def choose_units(strings: Mapping[str, pa.Array], missing: Sequence[str], reads_units: bool) -> dict[str, str]:
     """Return the unit, or "", of each sampled string column that may hold numbers or times."""
     plain = {name: "" for name in strings if may_hold_numbers_or_times(name, strings[name], missing)}
@@ -115,6 +125,11 @@ def infer_column_kinds(
     is_numeric = _are_all_numbers(spec, fields)
     strings, floats = list_strings_and_ids(fields)
     kinds: dict[str, Kind] = {name: Category() for name in floats if _holds_whole_numbers(sample.values[name])}
+    for name in list_numeric_dates(fields) if spec.reading.cleans_tables else ():
+        days = sample.values[name].cast(pa.float64()).to_numpy(zero_copy_only=False)
+        days = days[~np.isnan(days)]
+        if len(days) and np.array_equal(days, days.clip(*SERIAL_DATES)):
+            kinds[name] = Time(DEFAULT_PARTS[0 if (days % 1).any() else 1], format=SERIAL)
     guessed = set(kinds)
     if marks_ambiguous:
         guessed.update(f.name for f in fields if f.name in possible_codes)
@@ -216,8 +231,11 @@ def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
     return {name: kind for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers}
 
 
-def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample) -> DataSpec:
-    """Return `spec` with the kinds of free text and wide sparse vectors. Warn of vectors that need a setting."""
+def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample, rereads: bool) -> DataSpec:
+    """Return `spec` with the kinds of free text and wide sparse vectors. Warn of vectors that need a setting.
+
+    With `rereads`, dates of many words are left to `reread_categories`.
+    """
     for name, declared in list_word_counts(spec).items():
         if name in sample.values and (numbers := _find_vector_numbers(sample, name, declared.size)):
             question(
@@ -234,7 +252,8 @@ def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample) -> DataSpec:
         if is_open and (kind := detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing)):
             if isinstance(kind, SparseVector) and spec.reading.finds_numbers:
                 kind = replace(kind, numbers=_find_vector_numbers(sample, name, kind.size))
-            kinds[name] = kind
+            if not (rereads and is_text(values.type) and are_wordy_dates(values)):
+                kinds[name] = kind
         elif name in sample.attributes and (size := measure_word_vectors(values[:DENSITY_ROWS])):
             # A dense reading keeps the model exportable to ONNX.
             inform(

@@ -27,13 +27,14 @@ from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
 
-MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*"
+MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*\.?"
+ORDINAL = r"\d\d?(st|nd|rd|th|\.)?"
 DATES = (
     r"\d{4}[-/.]\d\d?[-/.]\d\d?",
     r"\d\d?[-/.]\d\d?[-/.]\d{4}",
     r"\d\d?[-/]\d\d?[-/]\d\d",
     r"[0-3]\d\.[01]\d\.\d\d",
-    rf"(\d\d?[-/ ]{MONTH}|{MONTH}[-/ ]\d\d?,?)[-/ ]\d\d(\d\d)?",
+    rf"({ORDINAL}([-/ ]| of ){MONTH}|{MONTH}[-/ ]{ORDINAL}),?[-/ ]\d\d(\d\d)?",
     rf"{MONTH} +\d\d? \d\d:.* \d{{4}}",
 )
 DATE = rf"^([MTWFS][a-z]{{2}}([a-z]*day)?,? )?({'|'.join(DATES)})([T ,]|$)"
@@ -48,6 +49,12 @@ MAX_CODE_SHARE = 0.005
 def look_like_dates(texts: pa.Array) -> bool:
     """Return whether most of the strings start with a date."""
     return _measure_share(texts.drop_null(), DATE) >= MIN_SHARE
+
+
+def are_wordy_dates(sample: pa.Array) -> bool:
+    """Return whether most of the strings have nothing after a date but a time of day and its zone."""
+    ending = r"[\d:., +-]*(at [\d:. ]*)?(?i:[ap]\.?m\.?)? ?([A-Z]{1,5}|\(?(\w+ )+Time\)?)?[\d:+-]*$"
+    return _measure_share(trim_and_mask_missing(sample, ()).drop_null(), DATE + ending) >= MIN_SHARE
 
 
 def may_be_misread(name: str, sample: pa.Array) -> bool:

@@ -34,7 +34,7 @@ def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible
     if inference.infers_kinds:
         spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
     if inference.detects_text:
-        spec = encodings.detect_text_and_vectors(spec, sample)
+        spec = encodings.detect_text_and_vectors(spec, sample, _rereads(spec, inference))
     return encodings.reread_categories(spec, sample, inference) if _rereads(spec, inference) else spec
 
 
@@ -51,7 +51,8 @@ def _sample_columns(source: Source, spec: DataSpec, inference: Inference) -> enc
     undeclared = [field for field in fields if field.name not in spec.columns]
     may_be_text = inference.detects_text and not (encodings.declares_array(spec) or spec.standardize)
     texts = [field.name for field in undeclared if may_be_text and is_text(get_logical_type(field.type))]
-    values = source.sample_values([*dict.fromkeys([*strings, *floats, *texts, *reread])])
+    dates = encodings.list_numeric_dates(open_fields if inference.infers_kinds else ())
+    values = source.sample_values([*dict.fromkeys([*strings, *floats, *dates, *texts, *reread])])
     units = encodings.choose_units({name: values[name] for name in strings}, spec.missing, inference.reads_units)
     findings = examine_columns(source, units, spec.missing) if units else {}
     vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if inference.detects_text else []

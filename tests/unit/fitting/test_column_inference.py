@@ -204,9 +204,25 @@ def test_listed_text_keeps_categories():
     assert read_encoder({"c": GERMAN}, text=["c"]).column_kinds == {"c": Category()}
 
 
-def test_only_columns_named_like_dates_are_called_spreadsheet_dates(caplog):
-    fit({"candidate_income": 40_000 + AMOUNTS, "OrderDate": 40_000 + AMOUNTS}, numbers=Number())
-    assert [message.split("'")[1] for message in caplog.messages] == ["OrderDate"]
+@pytest.mark.parametrize("suffix", ["", ".csv"])
+def test_spreadsheet_day_numbers_are_dates(suffix, tmp_path):
+    days = 45_292 + 3 * np.arange(60)  # from 1 January 2024
+    rows = add_label({"candidate_income": days, "sales_to_date": days, "OrderDate": days})
+    rows.to_csv(tmp_path / "a.csv", index=False)
+    model = sparkdl.fit(tmp_path / "a.csv" if suffix else rows, label="y", effort="fast", epochs=1, workers=1)
+    assert model.data.spec.columns == {"OrderDate": Time(("weekday", "yearday"), format="serial")}
+    forms = (45_295, 45_295.0, "45295", "2024-01-04", dt.date(2024, 1, 4), 45_296)
+    *same, other = (model.predict(rows[:1].assign(OrderDate=[day])).tolist() for day in forms)
+    assert same == [same[0]] * 5
+    assert other != same[0]
+
+
+@pytest.mark.parametrize(
+    "form", ["%A %dth of %B %Y", "%B %dth, %Y at 9:30 AM", "%A, %B %d, %Y at 9:30 PM CET", "%a, %d %b %Y 10:00:00 EST"]
+)
+def test_wordy_dates_are_times(form):
+    assert isinstance(read_encoder({"c": DAYS.strftime(form)}).column_kinds["c"], Time)
+    assert read_encoder({"c": DAYS.strftime(f"{form} the pump was replaced")}).column_kinds["c"].noun == Text.noun
 
 
 def test_declared_format_settles_ambiguous_dates(tmp_path):

@@ -11,14 +11,21 @@ from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from typing_extensions import Self
 
 from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import _standardize_strings, parse_times, record_unparsable_rows, trim_and_mask_missing
+from sparkdl.data.io.arrow import is_number, is_text
+from sparkdl.data.io.normalize import (
+    _standardize_strings,
+    parse_floats,
+    parse_times,
+    record_unparsable_rows,
+    trim_and_mask_missing,
+)
 from sparkdl.data.io.periods import find_period_starts
-from sparkdl.data.io.values import ISO, TIME_FORMATS, is_time_format
+from sparkdl.data.io.values import ISO, SERIAL, TIME_FORMATS, is_time_format
 from sparkdl.data.io.zones import _attach_zone, normalize_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edges
@@ -34,6 +41,8 @@ DEFAULT_PARTS = (("hour", "weekday", "yearday"), ("weekday", "yearday"))  # of t
 MINUTE = 60_000_000  # microseconds
 DAY = 1440 * MINUTE
 YEAR = 365.25 * DAY
+SERIAL_EPOCH = 25_569  # 1 January 1970 in a spreadsheet
+MAX_SERIAL = 3_000_000  # days, which reach beyond the year 9999
 PLACEHOLDERS = 129 * YEAR  # times from 2099 on, such as 9999-12-31, stand for "never"
 MAX_BLUR = 91 * DAY
 SEASON_BLUR = 21 * DAY  # if each season occurs twice
@@ -53,8 +62,8 @@ class Time(Kind):
             the rank of its nearest end, and the "tabular" model marks the later ones. By default, the rank is added
             unless `parts` is customized.
         format: How strings write the times, besides ISO 8601: "day-first", "month-first", "year-first", or a Java
-            pattern such as "dd/MM/yyyy". A final "*", as in "iso*", ignores any text after the time. It is detected for
-            a column without a declared kind.
+            pattern such as "dd/MM/yyyy". A final "*", as in "iso*", ignores any text after the time. "serial" reads
+            the day numbers of a spreadsheet. It is detected for a column without a declared kind.
         period: The frequency of pandas periods, such as "M". A period is read as its start, and so is its ordinal,
             which is the integer that Spark reads from Parquet. It is detected for a column of periods.
     """
@@ -76,14 +85,14 @@ class Time(Kind):
         if unknown or not self.parts:
             raise InvalidValueError(f"Time(parts={self.parts!r}): parts must be among {', '.join(TIME_PARTS)}.")
         object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
-        if self.format and not is_time_format(self.format):
+        if self.format not in ("", SERIAL) and not is_time_format(self.format):
             raise InvalidValueError(
-                f"Time(format={self.format!r}): format must be one of {', '.join(TIME_FORMATS)}, or a Java pattern "
-                'with a year, a month and a day, such as "dd/MM/yyyy".'
+                f"Time(format={self.format!r}): format must be one of {', '.join(TIME_FORMATS)}, {SERIAL}, or a Java "
+                'pattern with a year, a month and a day, such as "dd/MM/yyyy".'
             )
 
     def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
-        if pa.types.is_floating(arrow_type):  # pandas types an empty column as float64
+        if pa.types.is_floating(arrow_type) and self.format != SERIAL:  # pandas types an empty column as float64
             return TableColumn(name, self, "nothing")
         column = super().resolve_column(name, arrow_type)
         zone = arrow_type.tz if pa.types.is_timestamp(arrow_type) else None
@@ -91,6 +100,7 @@ class Time(Kind):
 
     def infer_source(self, name: str, arrow_type: pa.DataType) -> ColumnSource:
         is_ordinal = bool(self.period) and pa.types.is_integer(arrow_type)
+        is_ordinal |= self.format == SERIAL and is_number(arrow_type)
         if pa.types.is_timestamp(arrow_type) or pa.types.is_date(arrow_type) or is_text(arrow_type) or is_ordinal:
             return "date" if pa.types.is_date(arrow_type) else "time"
         raise DataError(
@@ -120,6 +130,12 @@ class Time(Kind):
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
         """Convert the values to microseconds since 1970 in local time."""
+        if self.format == SERIAL and (is_text(values.type) or is_number(values.type)):
+            texts = trim_and_mask_missing(values.cast(pa.string()), (*missing, "nan"))
+            days = parse_floats(texts).to_numpy(zero_copy_only=False) - SERIAL_EPOCH
+            is_serial = np.abs(days) < MAX_SERIAL
+            times = replace(self, format=ISO).read(column, pc.if_else(is_serial, None, texts), missing, problems)
+            return np.where(is_serial, np.rint(np.where(is_serial, days, 0) * DAY).astype(np.int64), times)
         if is_text(values.type):
             texts = trim_and_mask_missing(values, (*missing, "NaT"))
             texts = _standardize_strings(column.name, texts, self.format, problems)
