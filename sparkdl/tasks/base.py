@@ -336,6 +336,13 @@ class Task(TaskLifecycle, ABC):
         """
         return examples
 
+    def divide_fit_examples(self, examples: Any, spec: DataSpec) -> Any:
+        """Divide the training or validation examples that exceed a declared or stored input length.
+
+        :meta private:
+        """
+        return examples
+
     def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
         """Rearrange a model's outputs (N, ...) for the targets from `merge_targets`."""
         return z if own.spec.tags == merged.spec.tags else z[:, [own.spec.tags.index(tag) for tag in merged.spec.tags]]

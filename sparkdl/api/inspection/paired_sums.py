@@ -141,7 +141,7 @@ class MultiModelEvaluator:
         totals = self.create_zero_metric_sums()
         step = min(scorer.max_rows_per_chunk for scorer in self.models)
         start = 0
-        for batch in batches:
+        for batch in map(self._divide_examples, batches):
             for at in range(0, batch.num_rows, step):
                 chunk = batch.slice(at, step)
                 totals = totals.plus(self._evaluate_chunk(chunk, start + at))
@@ -149,6 +149,10 @@ class MultiModelEvaluator:
                     totals = totals.plus(self._evaluate_chunk(_shuffle_columns(chunk), start + at, is_shuffled=True))
             start += batch.num_rows
         return totals
+
+    def _divide_examples(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """Divide the rows that are too long for any model, so that all models are measured on the same whole rows."""
+        return self.task.divide_examples(batch, self.models[0].data, self.targets.target_shape)
 
     def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int, is_shuffled: bool = False) -> GroupedMetricSums:
         encoded = self._encode_rows(chunk, start)

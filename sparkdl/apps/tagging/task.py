@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -80,14 +80,16 @@ class Tagging(PositionClasses):
     def divide_examples(self, examples: Any, data: DataInfo, out_shape: Shape) -> Any:
         if isinstance(data.spec.columns.get(data.spec.features[0]), TaggedText):
             return examples
-        rows = open_source(examples).read_for([data])
-        cut = partial(_cut_into_windows, data.spec, out_shape[0])
-        if not is_spark(rows):
-            return examples if (windows := cut(rows)) is rows else windows
-        from sparkdl.data.spark.columns import quote_column
+        rows = examples if isinstance(examples, pa.RecordBatch) else open_source(examples).read_for([data])
+        return examples if (windows := _divide_rows(data.spec, out_shape[0], rows)) is rows else windows
 
-        rows = rows.select(*(quote_column(name).cast(kind) for name, kind in rows.dtypes))  # so that lists allow nulls
-        return rows.mapInArrow(lambda batches: map(cut, batches), rows.schema)
+    def divide_fit_examples(self, examples: Any, spec: DataSpec) -> Any:
+        (name,) = spec.features
+        width = spec.shape[0] if spec.shape and spec.pad else getattr(spec.columns.get(name), "length", 0)
+        if not width or (source := open_source(examples).select(spec, None)).measure_lengths(spec, name)[1] <= width:
+            return examples
+        rows = source.rows if is_spark(source.rows) else source.read_columns(source.column_names)
+        return _divide_rows(spec, width, rows)
 
     def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
         inner, data = super().adapt_loss(loss, net, data)
@@ -124,6 +126,17 @@ class Tagging(PositionClasses):
         checksums = [zlib.crc32(tag.encode()) if isinstance(tag, str) else tag for tag in data.classes]
         return StoredClasses(metric, (), np.array(checksums))
 
+    def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
+        width = min(data.shape[0] if data.spec.pad else data.target_shape[0] for data in datasets)
+        merged = replace(super().merge_targets(datasets), target_shape=(width,))
+        return replace(merged, shape=(width, *merged.shape[1:])) if merged.spec.pad else merged
+
+    def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
+        if not isinstance(own.spec.columns.get(own.spec.features[0]), TaggedText):  # all other steps are padding
+            (width,) = merged.target_shape
+            z = z[:, -width:] if own.spec.pad else z[:, :width]
+        return super().align_outputs(z, own, merged)
+
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)
         return index, np.asarray((index < len(data.classes)).all(axis=1))
@@ -132,6 +145,17 @@ class Tagging(PositionClasses):
         probabilities, actual, _ = PerStep().select_labeled(predicted, data.encode_stored_labels(y), None)
         summary = analyze_confusion(probabilities, actual, data.classes).summary
         return ErrorAnalysis(summary | {"unit": "steps"}, np.empty(0, np.intp), [])
+
+
+def _divide_rows(spec: DataSpec, width: int, rows: Any) -> Any:
+    """Apply `_cut_into_windows` to Arrow data or to a Spark DataFrame."""
+    cut = partial(_cut_into_windows, spec, width)
+    if isinstance(rows, pa.Table | pa.RecordBatch):
+        return cut(rows)
+    from sparkdl.data.spark.columns import quote_column
+
+    rows = rows.select(*(quote_column(name).cast(kind) for name, kind in rows.dtypes))  # so that lists allow nulls
+    return rows.mapInArrow(lambda batches: map(cut, batches), rows.schema)
 
 
 def _cut_into_windows(spec: DataSpec, width: int, rows: pa.Table | pa.RecordBatch) -> pa.Table | pa.RecordBatch:

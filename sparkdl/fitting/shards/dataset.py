@@ -264,8 +264,8 @@ def open_examples(
     fitted = choose_task(spec, None)
     labels = encoding.labels if encoding else start.merge_class_labels(request.classes)
     source = select_splits(
-        reopen(request.data, fitted.make_fit_examples(rows, spec)),
-        request.valid and fitted.make_examples(request.valid.data, spec),
+        reopen(request.data, fitted.divide_fit_examples(fitted.make_fit_examples(rows, spec), spec)),
+        request.valid and fitted.divide_fit_examples(fitted.make_examples(request.valid.data, spec), spec),
         expect_image_files(spec) if request.recipe.takes_images(spec) else spec,
         encoding or start.known,
         labels=labels,

@@ -9,11 +9,13 @@ import sparkdl
 from sparkdl import DataSpec, nn, tuning
 from sparkdl.__main__ import main
 from sparkdl._base.inputs import SparseVectorBatch
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.promotion.gate import evaluate_candidate
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
 from sparkdl.train import MetricSet
-from sparkdl.train.metrics import EntityF1
+from sparkdl.train.metrics import Accuracy, EntityF1
 from sparkdl.train.metrics.entities import find_entities
 from tests.support.pretrained import GOLDEN
 
@@ -286,4 +288,38 @@ def test_predict_and_evaluate_read_every_step_of_a_long_row(caplog):
     assert np.array(model.classes)[model.predict(long)[0].argmax(axis=1)].tolist() == tags
     labels = [*tags[:5], *({"high": "low", "low": "high"}[tag] for tag in tags[5:8]), *tags[8:]]
     assert model.evaluate(pa.table(long | {"y": [labels]}))["accuracy"] == pytest.approx(0.7)
+    assert "truncated" not in caplog.text
+
+
+def make_steps(lengths, as_tokens=False):
+    lists = [np.random.default_rng(i).integers(0, 5, length) for i, length in enumerate(lengths)]
+    x = [[f"t{n}" if as_tokens else n + 0.5 for n in each] for each in lists]
+    return pa.table({"x": x, "y": [["high" if n > 2 else "low" for n in each] for each in lists]})
+
+
+def fit_steps(rows, spec=None, **options):
+    spec = {"features": ["x"], "label": "y", "task": "tagging", **(spec or {})}
+    return sparkdl.fit(rows, "lstm_classifier", spec, epochs=1, **QUIET, **options)
+
+
+@pytest.mark.parametrize("as_tokens", [False, True])
+def test_compare_and_the_gate_read_every_step_of_long_rows(as_tokens):
+    narrow, wide = (fit_steps(make_steps([3, width] * 10, as_tokens)) for width in (4, 6))
+    rows = make_steps([2, 5, 11, 14] * 5, as_tokens)
+    expected = narrow.evaluate(rows)["accuracy"]
+    for models in ({"narrow": narrow, "wide": wide}, {"wide": wide, "narrow": narrow}):
+        assert sparkdl.compare(models, rows).metrics["narrow"]["accuracy"] == pytest.approx(expected)
+    verdict = evaluate_candidate(wide, narrow, rows, None, PromotionRulesConfig(metric=Accuracy()))
+    assert verdict.score.champion == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("is_stored", [False, True], ids=["declared", "stored"])
+def test_a_fit_reads_every_step_of_rows_beyond_a_fixed_length(is_stored, caplog):
+    rows = make_steps([2, 5, 11, 14] * 5, as_tokens=is_stored)
+    if is_stored:
+        model = fit_steps(rows, valid=rows, weights=fit_steps(make_steps([3, 4] * 10, as_tokens=True)))
+    else:
+        model = fit_steps(rows, {"shape": (4, 1), "pad": True}, valid=rows)
+    assert model.data.train_rows == model.data.valid_rows == 5 * (1 + 2 + 3 + 4)
+    assert model.history["val_accuracy"][-1] == pytest.approx(model.evaluate(rows)["accuracy"])
     assert "truncated" not in caplog.text
