@@ -2,7 +2,8 @@
 
 An augmentation keeps the label if it leaves each class's distribution about the same. The test compares the class
 means of coarse colors and edge directions before and after the change. A mirrored cat moves no mean, but a mirrored
-digit or arrow does. Without enough rows for a clear result, the augmentation is not used.
+digit or arrow does. A detail at a random position moves no mean either, so flips are also tested on counts of
+small patterns. Without enough rows for a clear result, the augmentation is not used.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import math
 from typing import NamedTuple
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo, Flip, RandomCrop
@@ -25,6 +27,9 @@ MIN_PAIRS = 500
 # Limits on how far the class means move, relative to their variance. 1 means that nothing of a class remains.
 MAX_FLIP_CHANGE = 0.15
 MAX_SHIFT_CHANGE = 0.6
+MAX_DETAIL_CHANGE = 1.0  # the same for a class's counts of small patterns, relative to their variance within an image
+PATTERN_CONTRAST = 0.05  # in standard deviations of the pixels, by which a light pixel exceeds its window's mean
+MIN_PATTERN_STD = 0.1
 CLASS_TOLERANCE = 2.0  # a single class may move this much further
 CLASS_ERRORS = 4.0  # standard errors that establish such a move
 
@@ -49,7 +54,8 @@ def choose_augmentations(x: Array, y: Array, info: DataInfo) -> tuple[Augmentati
     features = _extract_features(x)
     chosen: list[Augmentation] = []
     is_photo = np.mean(x[:, :, 1:] == x[:, :, :-1]) < MAX_FLAT_SHARE
-    if is_photo and _keeps_classes(features, _extract_features(x[:, :, ::-1]), groups, MAX_FLIP_CHANGE):
+    may_flip = is_photo and not _has_mirrored_details(x, groups)
+    if may_flip and _keeps_classes(features, _extract_features(x[:, :, ::-1]), groups, MAX_FLIP_CHANGE):
         chosen.append(Flip())
     if info.classes:  # a continuous target may be a position
         step = round(SHIFT_SHARE * min(x.shape[1:3]))
@@ -87,6 +93,22 @@ def _pool(maps: Array) -> Array:
     )
     pooled: Array = rows @ maps @ columns.T
     return pooled
+
+
+def _count_patterns(x: Array) -> Array:
+    """x (N, H, W, C) -> (N, 512): how often each pattern of light and dark pixels fills a 3 x 3 window."""
+    windows = sliding_window_view(x.mean(axis=3), (3, 3), axis=(1, 2))
+    is_light = windows > windows.mean(axis=(3, 4), keepdims=True) + PATTERN_CONTRAST * x.std()
+    codes = is_light.reshape(len(x), -1, 9) @ (1 << np.arange(9, dtype=np.int16))
+    return np.array([np.bincount(row, minlength=512) for row in codes])
+
+
+def _has_mirrored_details(x: Array, groups: list[Array]) -> bool:
+    """Test whether some class shows small patterns more often than their mirror images, unlike the other classes."""
+    excess = np.sqrt(_count_patterns(x)) - np.sqrt(_count_patterns(x[:, :, ::-1]))
+    excess = (excess - excess.mean(axis=0)) / np.maximum(excess.std(axis=0), MIN_PATTERN_STD)
+    estimates = [_estimate_squared_mean(excess[rows]) for rows in groups]
+    return any(each.value - CLASS_ERRORS * each.error > MAX_DETAIL_CHANGE for each in estimates)
 
 
 def _keeps_classes(before: Array, after: Array, groups: list[Array], limit: float) -> bool:

@@ -144,6 +144,18 @@ def test_one_mirrored_pair_among_the_classes_prevents_flips():
     assert Flip not in choose(x, y)
 
 
+def test_a_small_mirrored_detail_at_a_random_position_prevents_flips():
+    rng = np.random.default_rng(0)
+    x, y = make_photos()
+    x = (x + np.roll(x, 1, axis=1) + np.roll(x, 1, axis=2) + np.roll(x, (1, 1), axis=(1, 2))) / 4
+    assert Flip in choose(x, y)
+    for row in np.flatnonzero(y == 2):
+        top, left = rng.integers(12, size=2)
+        y[row] += row % 2
+        x[row, top : top + 4, left : left + 4] += 30 * np.eye(4)[:, :: 1 if row % 2 else -1, None] - 7.5
+    assert Flip not in choose(x, y)
+
+
 def test_nothing_is_augmented_without_evidence_or_if_the_target_is_a_position():
     x, y = make_photos()
     assert choose(x[:30], y[:30]) == choose(x, np.sort(y)) == []
