@@ -170,7 +170,8 @@ def _describe_lost_correlation(new: _Scored, learned: Sequence[_Scored], unseen:
         return None
     typical = _correlate(learned)
     noise = max(2 / math.sqrt(count), 1.5 * DAILY_VARIATION)
-    is_reversed = found < min(-noise, -typical / 2, typical - 4 / math.sqrt(count)) and typical > 0
+    standard_error = math.sqrt(1 / count + 1 / sum(len(scored.targets) for scored in learned))  # of their difference
+    is_reversed = found < min(-noise, -typical / 2, typical - 4 * standard_error) and typical > 0
     is_lost = False
     # Overfitting inflates the correlation of the learned rows, so only held-out ones can show that it was lost.
     if (unseen_rows := sum(len(scored.targets) - 1 for scored in unseen)) >= MIN_ROWS:

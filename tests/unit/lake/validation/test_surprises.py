@@ -9,7 +9,7 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.lake.validation.statistics import ColumnNamesByType
-from sparkdl.lake.validation.surprises import SurpriseFinder, _has_swapped_classes, _Scored
+from sparkdl.lake.validation.surprises import SurpriseFinder, _describe_lost_correlation, _has_swapped_classes, _Scored
 
 # The usual values, those of the odd day, and the finding.
 FAULTS = {
@@ -103,3 +103,13 @@ def test_negated_labels_are_found_unless_the_model_predicts_them(predicted, expe
 
 def test_a_learned_change_of_sign_is_no_surprise():
     assert find([(5 + z) * (-1 if day > 58 else 1) for day, z in enumerate(draw(63, 20))], 62, "y") == {}
+
+
+@pytest.mark.parametrize(("learned_rows", "is_found"), [(96, False), (9600, True)])
+def test_a_reversed_correlation_needs_evidence_of_the_usual_one(learned_rows, is_found):
+    def score(rows, agreeing):
+        predictions = np.arange(rows)[:, None] % 2.0
+        return _Scored(predictions, np.where(np.arange(rows)[:, None] < agreeing * rows, predictions, 1 - predictions))
+
+    reason = _describe_lost_correlation(score(48, 7 / 24), [score(learned_rows, 29 / 48)], [])  # -0.42 and 0.21
+    assert (reason is not None) == is_found
