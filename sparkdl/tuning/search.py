@@ -50,6 +50,7 @@ from sparkdl.fitting.arguments.settings import Build
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
 from sparkdl.fitting.defaults.columns import Inference
 from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point
+from sparkdl.fitting.run.verdict import allow_for_selection
 from sparkdl.fitting.shards.dataset import choose_inference
 from sparkdl.nn import Layer
 from sparkdl.samplers import Sampler, Trial
@@ -457,6 +458,8 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
     model = ensemble([models[i] for i in kept]) if len(kept) > 1 else models[0]
     if stop_reason is None:
         model = trial_factory._finish(model, [(best[i].values, models[i]) for i in kept])
+    if len(kept) < (trials := sum(record.score is not None for record in records)):
+        model = allow_for_selection(model, trials)
     settings = trial_factory.to_config_sections(best[0].values)
     baseline = trial_factory.baseline_hyperparameters
     return SearchResult(model, tuple(records), trial_factory.monitored_metric, settings, stop_reason, baseline)

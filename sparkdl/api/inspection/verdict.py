@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from statistics import NormalDist
 from typing import Any
 
 from sparkdl._base.text import format_table
@@ -15,7 +16,7 @@ __all__ = ["Verdict"]
 
 FEW_ROWS = 1000  # from here on, an accuracy is known to within 0.03
 VERY_FEW_ROWS = 100
-Z = 1.96  # standard deviations on each side of a 95 % interval
+TAIL = 0.025  # probability on each side of a 95 % interval
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,8 @@ class Verdict:
             that.
         is_constant: Whether a model with a better loss or AUC than the baseline predicts the same label for all sampled
             rows or pixels.
+        trials: Number of trials among which a search chose the model by these rows. If above 1, `metrics` are
+            optimistic, and the printed interval and `beats_baseline` allow for that many comparisons.
     """
 
     split: str
@@ -89,6 +92,7 @@ class Verdict:
     is_by_time: bool = field(default=False, kw_only=True)
     is_refitted: bool = field(default=False, kw_only=True)
     is_constant: bool = field(default=False, kw_only=True)
+    trials: int = field(default=1, kw_only=True)
     # The baseline's flat prediction. It is not saved.
     _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
@@ -117,6 +121,8 @@ class Verdict:
         caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
         if self.is_refitted:
             caveat = ", and was then trained again on all rows"
+        if self.trials > 1:
+            caveat += f"; these rows chose it among {self.trials} trials, so new rows may score worse"
         if self.is_constant:
             finding[True] = "has better probabilities than the baseline, but always predicts the same label"
             finding[False] = "always predicts the same label, and does not beat the baseline"
@@ -131,14 +137,15 @@ class Verdict:
         n = self.units or self.rows
         if self.split != "valid" or not 0 < n < FEW_ROWS:
             return ""
+        z = NormalDist().inv_cdf(1 - TAIL / self.trials)  # Bonferroni's correction, so it holds for any winner
         if 0 <= (p := self.metrics.get("accuracy", math.nan)) <= 1:
             # Wilson's interval. It is too wide, never too narrow, for a mean over the pixels or tags of each row.
-            center = p + Z**2 / (2 * n)
-            reach = Z * math.sqrt(p * (1 - p) / n + (Z / (2 * n)) ** 2)
-            low, high = (abs(center + sign * reach) / (1 + Z**2 / n) for sign in (-1, 1))
+            center = p + z**2 / (2 * n)
+            reach = z * math.sqrt(p * (1 - p) / n + (z / (2 * n)) ** 2)
+            low, high = (abs(center + sign * reach) / (1 + z**2 / n) for sign in (-1, 1))
             return f"; the 95 % interval of its accuracy is {low:.2f} to {high:.2f}"
         if 0 < (mse := self.metrics.get("mse", math.nan)) < math.inf:
-            factor = math.exp(Z * math.sqrt(2 / n))  # the logarithm of a mean of n squares has a variance near 2 / n
+            factor = math.exp(z * math.sqrt(2 / n))  # the logarithm of a mean of n squares has a variance near 2 / n
             return f"; for normal errors, the 95 % interval of its mse is {mse / factor:.3g} to {mse * factor:.3g}"
         return f"; so few {self.unit} give only rough metrics" if n < VERY_FEW_ROWS else ""
 
@@ -181,6 +188,7 @@ class Verdict:
             is_by_time=bool(data.get("is_by_time")),
             is_refitted=bool(data.get("is_refitted")),
             is_constant=bool(data.get("is_constant")),
+            trials=int(data.get("trials", 1)),
         )
 
 

@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 # The best epoch of a useless model wins by chance. On n rows, it lowers a loss by a share of up to about 6 / n (a
 # likelihood ratio of 20), and raises the accuracy or the AUC by up to about 1.5 / sqrt(n) (three standard errors).
+CHANCE_LIKELIHOOD = 20
 CHANCE_LOSS_ROWS = 6.0
 LOSS_MARGINS = (0.001, 0.1)
 INT8_MARGIN = 0.02  # int8 raised the loss of an untuned language model by 0.9 %, and that of the tuned one by 0.2 %
@@ -211,6 +212,20 @@ def beats_baseline(metrics: Mapping[str, float], baseline: Mapping[str, float], 
     if any(metrics[name] < baseline[name] - margin * abs(baseline[name]) for name in losses):
         return True
     return any(metrics[name] > baseline[name] + CHANCE_SCORE / rows**0.5 for name in names & {*SCORES})
+
+
+def allow_for_selection(trained: TrainedModel, trials: int) -> TrainedModel:
+    """Return the winner of a search with a verdict that allows for the luck of the best of `trials` models."""
+    verdict = trained.verdict
+    if verdict is None or verdict.split != "valid":
+        return trained
+    verdict = replace(verdict, trials=trials)
+    if verdict.beats_baseline and verdict._prediction:
+        # The chance gain in likelihood is `trials` times as high, which equals that of fewer rows.
+        rows = math.ceil(verdict.sample_rows / math.log(CHANCE_LIKELIHOOD * trials, CHANCE_LIKELIHOOD))
+        beats = beats_baseline(verdict.metrics, verdict.baseline, trained.bound_task.primary_metric.name, rows)
+        verdict = replace(verdict, beats_baseline=beats)
+    return replace(trained, verdict=verdict)
 
 
 def _list_warnings(verdict: Verdict, label: str) -> Iterator[str]:

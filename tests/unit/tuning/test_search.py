@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +21,7 @@ from sparkdl import BestModel, Training, nn
 from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, Interrupted, ModelFormatError, TrainingError
+from sparkdl.fitting.run.verdict import allow_for_selection
 from sparkdl.optim import Adam, Cosine
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import LocalFiles
@@ -334,3 +336,18 @@ def test_trial_threads_do_not_inherit_the_callers_numpy_error_state() -> None:
     with np.errstate(under="raise"):
         search_blobs(sampler=RandomSearch(2), on_trial=lambda record: modes.append(np.geterr()["under"]))
     assert modes == ["ignore", "ignore"]
+
+
+def test_the_verdict_allows_for_the_choice_among_the_trials():
+    x = np.random.default_rng(0).normal(size=200)
+    rows = pa.table({"x": x, "y": (x > 0).astype(int)})
+    spec = {"features": ["x"], "label": "y", "valid_fraction": 0.5}
+    model = sparkdl.tuning.search(rows, "mlp", spec, {"optimizer.lr": [0.01, 0.1]}, sampler="grid").model
+    assert model.verdict.beats_baseline
+    assert "these rows chose it among 2 trials" in str(model.verdict)
+    scores = {"metrics": {"loss": 0.63, "accuracy": 0.6}, "baseline": {"loss": 0.68, "accuracy": 0.5}}
+    lucky = replace(model, verdict=replace(model.verdict, rows=100, sample_rows=100, **scores))
+    single, chosen = (allow_for_selection(lucky, trials).verdict for trials in (1, 50))
+    assert (single.beats_baseline, chosen.beats_baseline) == (True, False)
+    assert "0.50 to 0.69" in str(single)
+    assert "0.44 to 0.74" in str(chosen)
