@@ -20,7 +20,7 @@ from sparkdl.lake.adaptive.retention import extend_retention
 from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument
 from sparkdl.lake.partitions.manifest import format_partition_values
 from sparkdl.lake.promotion.baseline import describe_baseline
-from sparkdl.lake.promotion.gate import PromotionVerdict, choose_metric
+from sparkdl.lake.promotion.gate import AVERAGES, PromotionVerdict, choose_metric
 from sparkdl.lake.promotion.scores import MetricComparison, check_models_comparable, check_same_goal
 from sparkdl.lake.registry.reader import MANIFEST
 from sparkdl.lake.registry.status import QuarantineEntry
@@ -152,4 +152,6 @@ def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
         "software": {"sparkdl": sparkdl.__version__},
         "config": to_dict(config),
     }
+    if status.production is not None and status.production.about.get(AVERAGES):
+        metadata[AVERAGES] = True
     return registry.publish(write_files, stringify_non_finite(metadata))

@@ -198,6 +198,8 @@ def upgrade_evaluation(record: dict[str, Any]) -> dict[str, Any]:
     """Name the average in the gate's result of a version or a run. Up to 0.9.0, a plain "f1" was the macro average."""
     if (record.get("evaluation") or {}).get("metric") not in AVERAGED_METRICS:
         return record
+    if "config" in record:  # a version, after which the registry's configuration keeps its meaning
+        record = record | {"averages_classes": True}
     return record | {"evaluation": record["evaluation"] | {"metric": f"{record['evaluation']['metric']}_macro"}}
 
 

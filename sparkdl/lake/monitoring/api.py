@@ -21,6 +21,7 @@ from sparkdl.lake.monitoring.rows import ListedSource
 from sparkdl.lake.monitoring.run import RUNS_BY_UNIT, MonitorRun, MonitorState
 from sparkdl.lake.monitoring.store import MEASUREMENTS, RESULT, MonitorStore
 from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.promotion.gate import keep_average
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources.base import LakeSource, guard_reads
@@ -88,7 +89,7 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
             scored = ListedSource(stored, predictions, _list_predictions(predictions, name, as_of))
             lake = ListedSource(config.lake, table, table.list_partitions(as_of))
         run_class = RUNS_BY_UNIT.get(task.evaluation_unit, MonitorRun)
-        resolved = use_stored_base(config, production.model_path)
+        resolved = keep_average(use_stored_base(config, production.model_path), production, model)
         run = run_class(resolved, registry, replace(status, production=production), model, scored, lake)
         saved = store.read(MEASUREMENTS)
         if saved is not None and saved["type"] != stored.type:

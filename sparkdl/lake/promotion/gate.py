@@ -15,6 +15,7 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
 from sparkdl.api.model import TrainedModel
+from sparkdl.config import Config
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.errors import ConflictError, DataError
@@ -25,12 +26,15 @@ from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_out
 from sparkdl.lake.promotion.histories import sum_holdout_scores
 from sparkdl.lake.promotion.new_classes import ClassRecall
 from sparkdl.lake.promotion.scores import MetricComparison, compute_metric_sums_for_models
+from sparkdl.lake.registry.version import Version
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
-from sparkdl.train.metrics.classification import resolve_average
+from sparkdl.train.metrics.classification import PerClassMetric, resolve_average
 
+AVERAGES = "averages_classes"  # key of a version, which its successors inherit
 MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
+MAX_LOG_LOSS = -math.log(math.ulp(1.0))  # of one row, as `LogLoss` clips probabilities
 MAX_LISTED = 3  # slices listed in a message
 
 
@@ -50,7 +54,8 @@ class PromotionVerdict:
         certainty: Probability that the candidate is worse by no more than the allowed margin.
         older: Metric values on held-out rows of older partitions.
         slices: Metric values for each group of rows that share a column value, keyed as "column = value".
-        unknown: Number of rows whose label neither version knows. They count as errors, except in the log loss.
+        unknown: Number of rows whose label neither version knows. They count as errors. They would add the same
+            term to the log loss of both versions, so only the comparison of that metric with the floor counts them.
         reasons: Why the candidate must not be promoted. Empty if it passes.
         contrast: For anomaly detectors, the AUC of separating the holdout rows from copies with shuffled columns. It is
             set only if the versions clearly differ in that AUC, and then decides instead of `score`.
@@ -84,6 +89,8 @@ class PromotionVerdict:
         baseline = "" if self.baseline is None else f"; baseline {format_number(self.baseline)}"
         within = " within one partition" if len(self.partitions) == 1 else ""
         score = f"{self.metric} {format_number(new)}"
+        if self.metric == "log_loss" and self.unknown:
+            baseline += f"; {format_number(_count_unknown_rows(self).challenger)} with the labels that no version knows"
         if old is None or self.interval is None or self.gain is None:
             return f"{score} on {rows:,} {self.unit}{baseline}"
         low, high = self.interval
@@ -286,6 +293,15 @@ def choose_metric(model: TrainedModel, config: PromotionRulesConfig, others: Seq
     return resolve_average(metric, len({label for each in (model, *others) for label in each.classes}))
 
 
+def keep_average(config: Config, production: Version, model: TrainedModel) -> Config:
+    """Name the average of a plain "f1", "precision" or "recall", if the registry's limits were chosen for one."""
+    metric = config.evaluation.metric
+    if not (production.about.get(AVERAGES) and isinstance(metric, PerClassMetric) and metric.average == "auto"):
+        return config
+    metric = replace(metric, average="macro" if model.classes else "all_classes")
+    return replace(config, evaluation=replace(config.evaluation, metric=metric))
+
+
 def compare_models(
     challenger: TrainedModel,
     champion: TrainedModel | None,
@@ -432,8 +448,9 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
             reasons.append(f"it is {than} on the only holdout partition, which is little evidence about later ones")
         else:
             reasons.append(f"it is {than} with a probability of {1 - verdict.certainty:.0%}")
-    if config.floor is not None and _fails_subgroup_threshold(score, config.floor, sign):
-        reasons.append(f"its {verdict.metric} {format_number(score.challenger)} misses the floor {config.floor:g}")
+    whole = _count_unknown_rows(verdict)
+    if config.floor is not None and _fails_subgroup_threshold(whole, config.floor, sign):
+        reasons.append(f"its {verdict.metric} {format_number(whole.challenger)} misses the floor {config.floor:g}")
     below = []
     for name, part in verdict.slices.items():
         is_large = part.rows >= config.min_slice_rows
@@ -449,6 +466,15 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
         if not lost <= config.forgetting:
             reasons.append(f"its {verdict.metric} on older partitions is worse by {format_number(lost, 2)}")
     return replace(verdict, reasons=tuple(reasons))
+
+
+def _count_unknown_rows(verdict: PromotionVerdict) -> MetricComparison:
+    """Return the score of all rows. In the log loss, a label that no version knows has the lowest probability."""
+    rows, *values = verdict.score
+    if verdict.metric != "log_loss" or not verdict.unknown:
+        return verdict.score
+    share = verdict.unknown / rows
+    return MetricComparison(rows, *((1 - share) * v + share * MAX_LOG_LOSS for v in values if v is not None))
 
 
 def _reject_large_loss(

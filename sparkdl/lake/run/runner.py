@@ -27,7 +27,7 @@ from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.promotion.baseline import describe_baseline
-from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
+from sparkdl.lake.promotion.gate import AVERAGES, PromotionVerdict, evaluate_candidate, keep_average
 from sparkdl.lake.promotion.new_classes import list_new_classes, measure_recalls, read_recalls
 from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
 from sparkdl.lake.registry.reader import MANIFEST
@@ -53,7 +53,13 @@ from sparkdl.lake.run.selection import (
     RetrainingDataSource,
     Selection,
 )
-from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, load_version, train_candidate
+from sparkdl.lake.run.warm_start import (
+    CandidateModel,
+    delete_checkpoints,
+    has_effort_changed,
+    load_version,
+    train_candidate,
+)
 from sparkdl.lake.sources.base import guard_reads, verify_reads
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.storage.lock import Lock
@@ -237,6 +243,9 @@ class RetrainRun:
             return None
         while start is not None and self._parse_partition_value(start.about["as_of"]) == now:  # happens only with force
             start = None if start.parent is None else self.registry.version(start.parent)
+        if start and choose_policy(self.config, champion) == "holdout" and has_effort_changed(self.config, start):
+            inform(log, "Training from scratch, because training.effort asks for other networks")
+            return None
         return None if start is None or self._has_learned_excluded_partition(start) else start
 
     def _has_learned_excluded_partition(self, version: Version) -> bool:
@@ -323,8 +332,10 @@ class RetrainRun:
 
     def _train(self, parent_version: Version | None, lock: Lock) -> Draft:
         """Train a model, and compare it with the production model."""
-        config = self.config
         champion = self._status.production
+        if champion is not None:
+            self.config = keep_average(self.config, champion, self._load_model(champion))
+        config = self.config
         selection, trainer = self._select_and_check_data(parent_version, self._save_quarantine)
         if self.repetition is None and 2 * len(selection.rewritten) > len(selection.manifest.partitions):
             inform(log, "Training from scratch, because most partitions were rewritten since the model learned them")
@@ -364,6 +375,8 @@ class RetrainRun:
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         metadata = self._build_version_metadata(champion, parent_version, verdict)
+        if champion is not None and champion.about.get(AVERAGES):
+            metadata[AVERAGES] = True
         metadata["lasting"] = dict(selection.lasting)
         metadata["fresh"] = list(selection.window.fresh)  # for a rollback that cannot read the manifest
         metadata["baseline"] = describe_baseline(trained.model)

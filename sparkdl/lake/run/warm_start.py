@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact
-from sparkdl._base.logs import inform, question
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel, load, parse_data_info
@@ -85,14 +85,6 @@ def train_candidate(
         KeyboardInterrupt: If Ctrl-C stopped the training. See `fit` for other errors.
     """
     assert config.registry is not None
-    if parent_version is not None and has_effort_changed(config, parent_version):
-        question(
-            log,
-            'training.effort = "%s" has no effect, because the run fine-tunes the networks of version %s. '
-            "To apply it, use --from-scratch (from_scratch=True in Python).",
-            config.training.settings.effort,
-            parent_version.name,
-        )
     optimizer = None
     if config.registry.optimizer_state:
         before = None

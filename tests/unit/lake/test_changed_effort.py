@@ -37,10 +37,11 @@ def test_fast_and_default_both_ask_for_one_network(tmp_path, caplog):
     assert "training.effort" not in caplog.text
 
 
-def test_the_holdout_policy_warns_that_it_fine_tunes_only_if_more_networks_are_asked_for(tmp_path, caplog):
+@pytest.mark.long
+def test_the_holdout_policy_trains_from_scratch_only_if_more_networks_are_asked_for(tmp_path, caplog):
     nights = open_nights(tmp_path, "holdout")
     nights.run(3)
     nights.run(4, training={"effort": "default"})
     assert "training.effort" not in caplog.text
     nights.run(5, **BEST)
-    assert 'training.effort = "best" has no effect' in caplog.text
+    assert count_bags(nights.production.model.layout.shapes()) == 12

@@ -96,6 +96,17 @@ def test_a_class_that_one_model_does_not_know_counts_against_it(classes: pa.Tabl
     assert compute_metric(0, result.buckets[0].sum(axis=0)) == pytest.approx(np.mean((x > 0) == y))
 
 
+def test_the_floor_of_the_log_loss_counts_the_labels_that_no_version_knows(classes: pa.Table) -> None:
+    x, y = (classes[name].to_numpy() for name in ("x", "y"))
+    known = classes.filter(pa.array(y < 2))
+    two = linear(known, [-1, 1, 0, 0])
+    rules = PromotionRulesConfig(floor=0.6)
+    assert not evaluate_candidate(two, None, known, None, rules).reasons
+    p = np.where(y < 2, 1 / (1 + np.exp(np.where(y, -2, 2) * x)), np.finfo(float).eps)
+    (reason,) = evaluate_candidate(two, None, classes, None, rules).reasons
+    assert reason == f"its log_loss {-np.log(p).mean():.4g} misses the floor 0.6"
+
+
 def test_rows_of_one_key_share_a_bucket(values: pa.Table) -> None:
     customer = pa.array(np.arange(ROWS) % 7)
     model = linear(values.append_column("customer", customer), [2, 0], target=1, key=("customer",))
