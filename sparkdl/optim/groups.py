@@ -130,7 +130,8 @@ class GroupPlateau(GroupSchedule):
     """Reduces each group's rate when a metric stops improving, by the rules of PyTorch's `ReduceLROnPlateau`.
 
     The arguments are that class's, with `gamma` for its `factor`. `lrs`, `min_lrs` and `eps` are relative to the base
-    learning rate.
+    learning rate. As in Lightning, the scheduler steps after every `frequency` epochs or updates (`interval`). With
+    `reads_batches`, it monitors the loss of the latest minibatch instead of a metric of the latest epoch.
     """
 
     monitor: str
@@ -143,6 +144,9 @@ class GroupPlateau(GroupSchedule):
     lrs: tuple[float, ...]
     min_lrs: tuple[float, ...]
     eps: float
+    interval: Literal["step", "epoch"] = "epoch"
+    frequency: int = 1
+    reads_batches: bool = False
 
     def init(self) -> dict[str, Any]:
         return {"lrs": list(self.lrs), "best": None, "bad": 0, "cooldown": 0}
@@ -154,10 +158,24 @@ class GroupPlateau(GroupSchedule):
     def get_options(self, step: int, steps_per_epoch: int, state: Mapping[str, Any]) -> dict[str, Sequence[float]]:
         return {"lr": state["lrs"]}
 
+    def observe_update(self, state: dict[str, Any], loss: float, updates: int, steps_per_epoch: int) -> None:
+        """Update the state in place with a minibatch's loss, after the given number of updates in an epoch."""
+        if self.reads_batches:
+            state["value"] = loss
+        state["updates"] = updates
+        if self.interval == "step" and updates < steps_per_epoch:  # the last update waits for the validation
+            self._step(state, updates)
+
     def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:
         if self.monitor not in logs:
             return
-        value = float(logs[self.monitor])
+        if not self.reads_batches:
+            state["value"] = float(logs[self.monitor])
+        self._step(state, state["updates"] if self.interval == "step" else logs.get("epoch", 0))
+
+    def _step(self, state: dict[str, Any], position: int) -> None:
+        if position % self.frequency or (value := state.get("value")) is None:
+            return
         state["bad"] += 1
         if self._is_improvement(value, state["best"]):
             state.update(best=value, bad=0)

@@ -215,7 +215,7 @@ class FitSpec:
         shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens. None until
             training begins.
         masks_by_sample: Whether a transformer's dropout masks follow from the sample, instead of from the worker.
-        step_values: The numbers (epochs, steps or 1, K) of an imported loss that changes during the fit.
+        step_values: The table (epochs, steps or 1, K) of values that a `LightningModule` computes from its counters.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a

@@ -10,6 +10,7 @@ from typing import Any
 
 from sparkdl._base.stopping import get_stop_request, shield_from_stop
 from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.optim.groups import GroupPlateau
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.callbacks.monitor import require_known_direction
 from sparkdl.train.checkpoint.writer import CheckpointManager
@@ -259,6 +260,9 @@ class TrainingLoop:
         run.step_in_epoch += step.updates
         self._last_step_updates = step.updates
         run.epoch_seconds += time.perf_counter() - started
+        if isinstance(schedule := self.task.schedule, GroupPlateau):
+            loss = step.sums.loss / (self.task.divisor(step.sums.weight, step.sums.rows) or 1)
+            schedule.observe_update(run.schedule_state, float(loss), run.step_in_epoch, self.task.steps_per_epoch)
         self.notify_step_end(self._build_step_logs(step.sums))
         if run.step_in_epoch < self.task.steps_per_epoch:
             self.save_checkpoint_if_due()

@@ -250,6 +250,8 @@ def plan_for_data(
     if count_replicas is not None or synchronous.local_steps.batch_factor > 1:
         replicas = count_replicas(synchronous, wanted.workers, cluster.hosts) if count_replicas else 1
         choice = _adapt_to_replicas(choice, replicas, constraints)
+        if choice.fit_spec.training != synchronous.training:
+            choice = choice._replace(fit_spec=add_step_values(request.module, choice.fit_spec))
         actual = measure_workload(choice.fit_spec, request.freeze, shard_bytes)
     policy = choice.fit_spec.local_steps
     decided = policy._replace(batch_factor=policy.batch_factor or 1)

@@ -10,6 +10,8 @@ from sparkdl._base.logs import question
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.info import get_statistics
 from sparkdl.fitting.arguments.request import FitRequest
+from sparkdl.fitting.arguments.torch.lightning import add_step_values
+from sparkdl.fitting.arguments.torch.schedulers import DeferredSchedule, record_schedule
 from sparkdl.fitting.plan.resume import get_target_scaling
 from sparkdl.fitting.plan.training_plan import FitPlan, plan_training
 from sparkdl.fitting.run.execution import Outcome, train
@@ -43,7 +45,7 @@ def refit_on_all_rows(request: FitRequest, plan: FitPlan, outcome: Outcome) -> N
     request = _request_all_rows(request, first)
     with outcome.start_stage() as stage, read_data(request) as dataset:
         share = (first.saved_epoch or plan.fit_spec.training.epochs) / plan.fit_spec.training.epochs
-        final = train(_shorten(plan_training(request, dataset), plan, share), dataset, stage)
+        final = train(_shorten(request, plan_training(request, dataset), plan, share), dataset, stage)
     if hasattr(stage, "model") and stage.model.stop_reason != INTERRUPTED:
         outcome.keep(combine_stages(first, final))
 
@@ -70,7 +72,7 @@ def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:
     return replace(request, spec=spec, checkpoints=checkpoints, hints=request.hints._replace(statistics=statistics))
 
 
-def _shorten(plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
+def _shorten(request: FitRequest, plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
     """Return the plan with a share of the first stage's epochs, and without callbacks or a verdict."""
 
     def limit(fit_spec: FitSpec, validated: FitSpec) -> FitSpec:
@@ -78,7 +80,10 @@ def _shorten(plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
         schedule = fit_spec.schedule
         if isinstance(schedule, WarmUp):
             schedule = replace(schedule, epochs=schedule.epochs * epochs / fit_spec.training.epochs)
-        return replace(fit_spec, training=replace(fit_spec.training, epochs=epochs), schedule=schedule)
+        if isinstance(request.settings.schedule, DeferredSchedule):
+            schedule = request.settings.schedule
+        shortened = replace(fit_spec, training=replace(fit_spec.training, epochs=epochs), schedule=schedule)
+        return add_step_values(request.module, record_schedule(shortened))
 
     synchronous = plan.synchronous and limit(plan.synchronous, first.synchronous or first.fit_spec)
     fit_spec = limit(plan.fit_spec, first.fit_spec)

@@ -88,11 +88,12 @@ def fit(module, label, rows=ROWS, **options):
     return sparkdl.fit(rows, module, options.pop("spec", None) or sparkdl.DataSpec(["x"], label), **options)
 
 
-def train_with_lightning(module, batches, epochs):
+def train_with_lightning(module, batches, epochs, valid=None, **options):
     off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        L.Trainer(max_epochs=epochs, accelerator="cpu", **off).fit(module, torch.utils.data.DataLoader(batches, None))
+        trainer = L.Trainer(max_epochs=epochs, accelerator="cpu", num_sanity_val_steps=0, **off, **options)
+        trainer.fit(module, *(each and torch.utils.data.DataLoader(each, None) for each in (batches, valid)))
 
 
 def one_cycle(self):
@@ -411,6 +412,171 @@ def test_hook_that_changes_the_training_is_refused():
         fit(module, "amount")
     module.on_train_epoch_start = None
     assert_trained_alike(fit(module, "amount"), module, lambda: F.l1_loss(module(X)[:, 0], AMOUNT))
+
+
+def freeze(layer):
+    for parameter in layer.parameters():
+        parameter.requires_grad = False
+
+
+def shrink(self, *_):
+    for parameter in self.parameters():
+        parameter = parameter.detach()
+        parameter *= 0.9
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"on_train_epoch_start": lambda self: self.current_epoch == 777 and freeze(self.a)},
+        {"setup": lambda self, stage: freeze(self.a)},
+        {"on_train_batch_end": lambda self, outputs, batch, batch_idx: shrink(self)},
+        {"on_train_epoch_end": lambda self: setattr(self.dropout, "p", min(0.5, self.current_epoch // 5))},
+        {"on_before_optimizer_step": lambda self, optimizer: optimizer.param_groups[0].update(lr=1.0)},
+    ],
+    ids=["rare branch", "setup", "weights", "dropout", "rate"],
+)
+def test_hook_that_changes_the_training_indirectly_is_refused(members):
+    module = derive(Regressor, **members)()
+    module.dropout = nn.Dropout(0.0)
+    before = module.a.weight.clone()
+    with pytest.raises(ConfigError, match=f"hook {next(iter(members))}"):
+        fit(module, "amount")
+    assert torch.equal(module.a.weight, before)
+    assert module.dropout.p == 0
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda module, path: torch.save(module.state_dict(), path),
+        lambda module, path: path.write_text("new"),
+        lambda module, path: path.unlink(),
+    ],
+)
+def test_trial_of_a_hook_touches_no_file(write, tmp_path, capsys):
+    (path := tmp_path / "best.pt").write_text("old")
+    fit(derive(Regressor, on_train_epoch_end=lambda self: (print("epoch over"), write(self, path)))(), "amount")
+    assert path.read_text() == "old"
+    assert "epoch over" not in capsys.readouterr().out
+
+
+class Annealed(Regressor):
+    def forward(self, x):
+        hidden = self.a(x) / (1 + self.current_epoch)
+        return self.b(hidden.tanh() if self.current_epoch > 1 else hidden)
+
+    def training_step(self, batch):
+        return F.mse_loss(self(batch[0]), batch[1]) * (1 + self.global_step / 10)
+
+    def validation_step(self, batch):
+        self.losses.append(float(self.training_step(batch)))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"training": {"accumulate": 2, "dashboard": False}}, {"workers": 2, "strategy": "model_averaging"}],
+    ids=["accumulation", "local steps"],
+)
+def test_counters_apply_in_forward_and_in_validation(options, tmp_path):
+    module = Annealed()
+    module.losses = []
+    rows = ROWS.iloc[[0] * 16]  # equal rows, so that the order and the replicas do not matter
+    spec = sparkdl.DataSpec(["x"], "amount", task="regression")
+    model = fit(module, None, rows, spec=spec, epochs=4, batch_size=4, valid=ROWS, lr=0.1, **options)
+    batches = [(X[[0] * 4], AMOUNT[[0] * 4, None])] * 4
+    accumulate = options.get("training", {}).get("accumulate", 1)
+    train_with_lightning(module, batches, 4, [(X, AMOUNT[:, None])], accumulate_grad_batches=accumulate)
+    tolerance = 1e-2 if "strategy" in options else 1e-5  # the replicas exchange 8 bits
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=tolerance)
+    assert [row["val_loss"] for row in model.history][:3] == pytest.approx(module.losses[:3], rel=tolerance)
+    model.save(tmp_path / "model")
+    np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(ROWS), module(X).detach(), atol=tolerance)
+
+
+def test_refit_counts_its_own_epochs():
+    def step(self, batch):
+        return self.b.bias.sum() / self.trainer.estimated_stepping_batches + 0 * F.l1_loss(self(batch[0]), batch[1])
+
+    module = derive(Regressor, training_step=step)()
+    spec = sparkdl.DataSpec(["x"], "amount", task="regression", valid_time="day", valid_fraction=0.25)
+    rows = ROWS.assign(day=pd.date_range("2020-01-01", periods=len(ROWS)))
+    stop = sparkdl.EarlyStopping("val_loss", patience=1, min_delta=100)
+    model = fit(module, None, rows, spec=spec, epochs=8, callbacks=[stop])
+    torch.testing.assert_close(model.state_dict()["b.bias"], module.b.bias - 0.1)
+
+
+def test_parameters_that_only_some_epochs_train_are_refused():
+    def forward(self, x):
+        return self.b(self.a(x).detach() if self.current_epoch < 2 else self.a(x).contiguous())
+
+    with pytest.raises(ConfigError, match="other parameters"):
+        fit(derive(Regressor, forward=forward)(), "amount")
+
+
+@pytest.mark.parametrize("loss", [None, lambda z, y: F.l1_loss(z[0][:, 0], y)], ids=["step", "function"])
+def test_parameters_without_a_gradient_do_not_decay(loss):
+    module = derive(
+        Regressor,
+        forward=lambda self, x: (self.b(self.a(x)), self.extra(x)),
+        training_step=lambda self, batch: F.l1_loss(self(batch[0])[0], batch[1]),
+        configure_optimizers=lambda self: torch.optim.SGD(self.parameters(), 0.1, weight_decay=0.5),
+    )()
+    module.extra = nn.Linear(4, 1)
+    module.unused = nn.Linear(4, 1)
+    model = fit(module, "amount", loss=loss)
+    train_with_lightning(module, [(X, AMOUNT[:, None])], 2)
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=1e-5)
+
+
+def test_labels_that_a_hook_changes_get_no_metrics():
+    module = derive(Regressor, on_after_batch_transfer=lambda self, batch, _: [batch[0], batch[1] / 10])()
+    model = fit(module, "amount")
+    assert_trained_alike(model, module, lambda: F.l1_loss(module(X)[:, 0], AMOUNT / 10))
+    assert list(model.evaluate(ROWS)) == ["loss"]
+    with pytest.raises(ConfigError, match="changes the labels"):
+        fit(module, "amount", metrics=["mae"])
+
+
+def test_sum_with_a_penalty_trains_as_in_lightning():
+    def step(self, batch):
+        return F.mse_loss(self(batch[0]), batch[1], reduction="sum") + 3 * self.a.weight.square().sum()
+
+    module = derive(
+        Regressor, training_step=step, configure_optimizers=lambda m: torch.optim.SGD(m.parameters(), 1e-3)
+    )()
+    model = fit(module, "amount", ROWS.assign(amount=20 * ROWS.amount))
+    train_with_lightning(module, [(X, 20 * AMOUNT[:, None])], 2)
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("key", "interval", "frequency", "workers"),
+    [("train", "step", 2, 2), ("train", "epoch", 1, 1), ("val", "epoch", 2, 1), ("val", "step", 2, 1)],
+)
+def test_plateau_follows_its_interval(key, interval, frequency, workers):
+    def configure(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.02)
+        scheduler = schedulers.ReduceLROnPlateau(
+            optimizer, factor=0.7, patience=0, threshold=0.12 if interval == "step" else 5, threshold_mode="abs"
+        )
+        options = {"monitor": key, "interval": interval, "frequency": frequency, "strict": False}
+        return [optimizer], [{"scheduler": scheduler, **options}]
+
+    def step(self, batch, name="train"):
+        self.log(name, loss := Regressor.training_step(self, batch))
+        return loss
+
+    torch.manual_seed(0)
+    members = {"training_step": lambda m, b: step(m, b), "validation_step": lambda m, b: step(m, b, "val")}
+    module = derive(Regressor, configure_optimizers=configure, **members)()
+    rows = ROWS.iloc[[0] * 16].assign(amount=9.5)
+    spec = sparkdl.DataSpec(["x"], "amount", task="regression")
+    model = fit(module, None, rows, spec=spec, epochs=6, batch_size=4, valid=rows, workers=workers)
+    batch = X[[0] * 4], torch.full((4, 1), 9.5)
+    train_with_lightning(module, [batch] * 4, 6, [batch])
+    assert module.optimizers().param_groups[0]["lr"] < 0.02
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize("loss", [None, nn.MSELoss(reduction="sum"), lambda z, y: ((z - y) ** 2).sum()])

@@ -74,6 +74,12 @@ def describe_step_loss(
         if is_alike and step.predictor == "forward" and spec.image == "none":
             raise ConfigError("Its reconstructions would be in scaled units. Scale the features inside the module.")
         is_alike = False
+    if step.changes_labels:  # metrics would compare the predictions with the labels before the hook
+        if settings.metrics or needs_probabilities(spec, labels, ()) or labels[0].is_mask:
+            raise ConfigError(
+                "Its batch transfer hook changes the labels, which metrics need. Change the column instead."
+            )
+        return replace(loss, is_sum=step.is_sum, comparable=False)
     described: Loss = replace(
         loss, is_sum=step.is_sum, comparable=is_alike and (step.reads_labels or spec.label is None)
     )

@@ -58,7 +58,7 @@ def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -
     """
     if imported is None or imported.unused is None or not is_lightning_module(module := imported.original):
         return settings, []
-    from sparkdl.nn.torch.lightning.hooks import changes_training
+    from sparkdl.nn.torch.lightning.hooks import changes_training, reads_counters
 
     name = type(module).__name__
     methods = [method for method in list_overrides(module) if getattr(module, method, None) is not None]
@@ -67,6 +67,12 @@ def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -
             f"The hook {hook} of {name} changes the training, but a fit cannot run it. To train without it, set "
             f"module.{hook} = None. The arguments freeze, schedule and training.clip_norm replace common hooks."
         )
+    if imported.step is None and reads_counters(module, "forward"):
+        raise ConfigError(f"With a loss, {name}.forward cannot follow current_epoch or global_step. Pass no loss.")
+    if imported.step and imported.step.table and imported.step.table.columns:
+        if get_traits(strategy).is_full_batch:
+            raise ConfigError(f"{type(strategy).__name__} needs a fixed loss, but that of {name} changes. Pass a loss.")
+        settings = replace(settings, net=imported.step.table.add_buffers(settings.net))
     unused = [*filter(HOOKS.fullmatch, methods), *imported.unused]
     frozen: list[str] = []
     if "configure_optimizers" in methods and get_traits(strategy).is_full_batch:
@@ -145,7 +151,7 @@ def _follow_optimizer(imported: Any, settings: FitSettings, strategy: Strategy) 
     check_compatibility(strategy, converted["training"], optimizer=optimizer)
     settings = replace(settings, optimizer=optimizer, training=converted["training"])
     if (schedulers or _has_own_step(module)) and not settings.schedule:
-        settings = replace(settings, schedule=_defer_scheduler(imported, converted["optimizer"].lr))
+        settings = replace(settings, schedule=_defer_scheduler(imported, converted["optimizer"].lr, strategy))
     return settings, converted["freeze"]
 
 
@@ -160,7 +166,7 @@ def _override(optimizer: Any, keys: dict[str, Any]) -> Any:
     return apply_overrides("optimizer", optimizer, keys)
 
 
-def _defer_scheduler(imported: Any, base_lr: float) -> Schedule:
+def _defer_scheduler(imported: Any, base_lr: float, strategy: Strategy) -> Schedule:
     """Return a schedule that calls `configure_optimizers` again when the length of the fit is known."""
     module = imported.original
 
@@ -170,16 +176,15 @@ def _defer_scheduler(imported: Any, base_lr: float) -> Schedule:
                 return ConstantRate()
             return convert_scheduler({key: schedulers[0][key] for key in ("scheduler", "interval")}, base_lr)
         options, *others = schedulers
-        if others or _has_own_step(module) or (options["interval"], options["frequency"]) != ("epoch", 1):
-            raise ConfigError(
-                'ReduceLROnPlateau must set the rate alone, with the interval "epoch" and the frequency 1'
-            )
+        if others or _has_own_step(module):
+            raise ConfigError("ReduceLROnPlateau must set the rate alone, without other schedulers or optimizer_step")
         return convert_scheduler({key: options[key] for key in ("scheduler", "monitor")}, base_lr)
 
     def record(fit_spec: FitSpec) -> Schedule:
         with _configure(module, "schedule", fit_spec.training.epochs, fit_spec.steps_per_epoch) as configured:
             if isinstance(schedule := convert(configured[2]), GroupPlateau):
-                return _find_monitored_metric(schedule, fit_spec, imported.step.logged if imported.step else {})
+                timed = replace(schedule, **{key: configured[2][0][key] for key in ("interval", "frequency")})
+                return _find_monitored_metric(timed, fit_spec, imported.step.logged if imported.step else {}, strategy)
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # PyTorch warns that the optimizer has not stepped
                 table = _run_loop(*configured, fit_spec)
@@ -225,14 +230,21 @@ def _run_loop(view: Any, optimizer: Any, schedulers: list[dict[str, Any]], fit_s
     return {name: np.reshape(values, (*shape, -1)) for name, values in columns.items()}
 
 
-def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec, logged: Mapping[str, Any]) -> GroupPlateau:
+def _find_monitored_metric(
+    schedule: GroupPlateau, fit_spec: FitSpec, logged: Mapping[str, Any], strategy: Strategy
+) -> GroupPlateau:
     """Return `schedule` with its monitored key, such as "val/acc", mapped to the fit's name for the metric.
 
     `logged` is that of the `TrainingStep`. The words of the key decide what it leaves open.
     """
+    from sparkdl.nn.torch.lightning.training import Logged
+
     key = schedule.monitor
     words = [METRIC_NAMES.get(word, word) for word in re.split(r"[\W_]+", key.lower())]
-    is_validation, is_loss = logged.get(key.removesuffix("_epoch"), (any(map(VALIDATION.fullmatch, words)), None))
+    guessed = Logged(any(map(VALIDATION.fullmatch, words)))
+    is_validation, is_loss, on_step, on_epoch = logged.get(key) or logged.get(
+        re.sub("_(epoch|step)$", "", key), guessed
+    )
     names = [name for name in fit_spec.metrics.names if name != "loss" or is_loss is None]
     name = "loss" if is_loss else next((name for name in names if name in words or key.endswith(name)), None)
     if name is None:
@@ -242,4 +254,14 @@ def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec, logged: Ma
         )
     if is_validation and not fit_spec.info.valid_rows:
         raise ConfigError(f'ReduceLROnPlateau needs validation rows for {key!r}. Pass spec={{"valid_fraction": 0.1}}')
-    return replace(schedule, monitor="val_" * is_validation + name)
+    if is_validation and fit_spec.info.spec.valid_time is not None:
+        raise ConfigError(f"The refit of data.valid_time has no validation rows for {key!r}. Use data.valid_column")
+    is_stepwise = schedule.interval == "step"
+    reads_batches = not is_validation and (is_stepwise or not on_epoch or key.endswith("_step"))
+    is_exact = fit_spec.training.accumulate == 1 and not get_traits(strategy).has_local_updates
+    if (reads_batches and (name != "loss" or not on_step)) or ((reads_batches or is_stepwise) and not is_exact):
+        raise ConfigError(
+            "ReduceLROnPlateau can follow single batches only for the training loss, with a synchronous strategy and "
+            f'without accumulation. Log {key!r} with on_epoch=True, and use the interval "epoch"'
+        )
+    return replace(schedule, monitor="val_" * is_validation + name, reads_batches=reads_batches)

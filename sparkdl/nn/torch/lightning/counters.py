@@ -1,14 +1,16 @@
-"""Following a training step whose loss depends on `current_epoch`, `global_step` or `batch_idx`.
+"""Importing a `training_step` that depends on Lightning's counters: `current_epoch`, `global_step` and `batch_idx`.
 
-The step may compute anything from them in Python, but it affects the loss only through the tensor operations that it
-calls and the numbers that it passes to them. The graph therefore holds each sequence of operations, and reads the
-numbers from a table, which the driver fills by running the step on a few rows for each epoch or update.
+A step may compute anything from the counters in Python, such as the factor `min(1, self.current_epoch / 10)`. That
+changes the loss in only two ways: through which tensor operations run, and through the Python numbers that they get.
+The imported graph therefore contains every sequence of operations, and reads the varying numbers from a table. The
+driver fills the table before training, by running the step on a few rows for each epoch or update.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,6 +18,8 @@ import torch
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
+from sparkdl.nn.containers.operator_graph import UPDATE, OperatorGraph
+from sparkdl.nn.operators.program import REFERENCE, Step, Variable
 from sparkdl.nn.torch.lightning.shortcuts import Slot, Trace
 from sparkdl.nn.torch.lightning.trainer import Counters
 
@@ -30,7 +34,13 @@ torch.library.impl("sparkdl::step_value", "default", lambda value, index: value.
 
 
 class Variant(NamedTuple):
-    """One sequence of operations: counters that lead to it, their trace, and the numbers that vary within it."""
+    """One sequence of tensor operations that `training_step` runs, such as that of a warm-up phase.
+
+    Attributes:
+        counters: Values of the counters at which the step runs this sequence.
+        trace: The operations, and their numeric arguments at `counters`.
+        slots: The numeric arguments that change with the counters.
+    """
 
     counters: Counters
     trace: Trace
@@ -38,20 +48,29 @@ class Variant(NamedTuple):
 
 
 class CounterTable:
-    """Finds how a step depends on its counters. `trace` runs the step with the given ones.
+    """The values through which a `training_step` depends on Lightning's counters, as the columns of a table.
+
+    Args:
+        trace: Runs the step at the given counters, and returns the operations that compute its loss.
 
     Attributes:
-        variants: The variants by their operations.
-        columns: The table's columns. Each is a variant with one of its numbers, or with None for whether it applies.
+        variants: The sequences of operations that the step runs at a sample of counters, keyed by their operations.
+        columns: The variant's key and the numeric argument that each column holds. A column without an argument is 1
+            where its variant runs, and 0 elsewhere.
+        follows_batch_index: Whether the loss depends on `batch_idx`.
     """
 
     def __init__(self, trace: Callable[[Counters], Trace]) -> None:
         self._trace = trace
         self.variants: dict[Any, Variant] = {}
         self._varies_in_epoch = False
+        self.follows_batch_index = False
         for n in SAMPLES:
-            in_epoch, later = (self._add(Counters(n, k, k, 10 + n % 3, 1000 + k % 3)) for k in (SAMPLES[0], n))
-            self._varies_in_epoch |= in_epoch != later
+            first = Counters(n, SAMPLES[0], SAMPLES[0], 10 + n % 3)
+            later = first._replace(global_step=n, num_training_batches=1000 + n % 3)
+            traces = [self._add(each) for each in (first, later, later._replace(batch_idx=n))]
+            self.follows_batch_index |= traces[1] != traces[2]
+            self._varies_in_epoch |= traces[0] != traces[1] or self.follows_batch_index
         if len({variant.trace.parameters for variant in self.variants.values()}) != 1:
             raise ConfigError(f"{RULE}; this one trains other parameters in some steps.")
         slots = [(key, slot) for key, variant in self.variants.items() for slot in sorted(variant.slots)]
@@ -66,32 +85,68 @@ class CounterTable:
             return trace
         return None
 
-    def compute_loss(self, run: Callable[[Counters, dict[Slot, Any]], Any], like: Any) -> Any:
-        """Return the loss of the variant that applies. `run` calls the step with tensors in place of some numbers."""
-        defaults = self._list_values(next(iter(self.variants.values())).trace)
-        values = (torch.ops.sparkdl.step_value(like.new_full((), x), i) for i, x in enumerate(defaults))
-        tensors = dict(zip(self.columns, values, strict=True))
-        total = None
-        for key, variant in self.variants.items():
-            loss = run(variant.counters, {slot: tensors[key, slot] for slot in variant.slots})
-            total = loss if total is None else torch.where(tensors[key, None] > 0, loss, total)
-        return total
+    def select(self, run: Callable[[Counters, dict[Slot, Any]], Any], dtype: Any, at: Counters | None = None) -> Any:
+        """Run every variant, and return the results of the one that the table selects.
 
-    def fill(self, epochs: int, steps: int, accumulate: int) -> Array:
-        """Return the values (epochs, steps or 1, columns). Raise ConfigError if a step does not fit the graph."""
-        if self._varies_in_epoch and accumulate > 1:
-            raise ConfigError("A loss that follows batch_idx or global_step needs training.accumulate = 1. Set that.")
-        table = np.empty((epochs, steps if self._varies_in_epoch else 1, len(self.columns)))
+        Args:
+            run: Calls the step at some counters with tensors in place of some numbers, and returns a dict of tensors.
+            dtype: The type of the table's tensors.
+            at: The counters whose values apply outside a fit. Defaults to those of the first variant.
+        """
+        defaults = self._list_values(self._trace(at) if at else next(iter(self.variants.values())).trace)
+        values = (torch.ops.sparkdl.step_value(torch.full((), x, dtype=dtype), i) for i, x in enumerate(defaults))
+        tensors = dict(zip(self.columns, values, strict=True))
+        chosen: dict[str, Any] = {}
+        for key, variant in self.variants.items():
+            results = run(variant.counters, {slot: tensors[key, slot] for slot in variant.slots})
+            chosen = {name: torch.where(tensors[key, None] > 0.5, results[name], x) for name, x in chosen.items()}
+            chosen = results | chosen
+        return chosen
+
+    def add_buffers(self, graph: OperatorGraph) -> OperatorGraph:
+        """Return a graph that stores the table's current values in buffers, for validation and prediction."""
+        names = [f"counter_table:{i}" for i in range(len(self.columns))]
+        updates = [Step(UPDATE + x, "step_value", (REFERENCE + x, len(names) + i)) for i, x in enumerate(names)]
+
+        def read_buffer(step: Step) -> Step:
+            is_value = step.operator == "step_value"
+            return replace(step, args=(REFERENCE + names[step.args[1]], step.args[1])) if is_value else step
+
+        def convert(steps: Sequence[Step]) -> list[Step]:
+            return [*map(read_buffer, steps), *updates]
+
+        dtype = next(v.dtype for v in graph.variables if v.role == "parameter")
+        variables = [*graph.variables, *(Variable(name, (), "buffer", dtype) for name in names)]
+        defaults = map(np.array, self._list_values(next(iter(self.variants.values())).trace))
+        values = vars(graph)["_initial_values"] | dict(zip(names, defaults, strict=True))
+        return replace(graph, variables=variables).map_steps(convert).with_initial_values(values)
+
+    def fill(self, epochs: int, steps: int, accumulate: int, is_predicted: bool) -> Array:
+        """Return the table (epochs, steps or 1, 2 * columns) for a fit with `steps` updates per epoch.
+
+        A row holds the values of one update, followed by those of a validation after it. If the predictions depend on
+        the counters (`is_predicted`), the fit ends with `current_epoch == epochs`, as `Trainer.fit` does.
+
+        Raises:
+            ConfigError: If the step runs operations that the graph lacks.
+        """
+        if self.follows_batch_index and accumulate > 1:
+            raise ConfigError("A loss that follows batch_idx needs training.accumulate = 1. Use global_step instead.")
+        table = np.empty((epochs, steps if self._varies_in_epoch else 1, 2, len(self.columns)))
         for epoch, step in np.ndindex(table.shape[:2]):
+            counters = Counters(epoch, step, epoch * steps + step, epochs, steps)
             try:
-                table[epoch, step] = self._list_values(
-                    self._trace(Counters(epoch, step, epoch * steps + step, epochs, steps))
-                )
+                table[epoch, step] = self._list_values(self._trace(counters))
             except Exception as error:  # the user's code may raise anything
                 raise ConfigError(
                     f"{RULE}; in step {step} of epoch {epoch}, {error}. Pass loss= to train forward with another loss."
                 ) from error
-        return table
+            if step + 1 == table.shape[1]:
+                is_over = is_predicted and epoch + 1 == epochs
+                after = Counters(epoch + is_over, 0, (epoch + 1) * steps, epochs, steps)
+                with contextlib.suppress(Exception):  # a list of factors may end with the last update
+                    table[epoch, step, 1] = self._list_values(self._trace(after))
+        return table.reshape(*table.shape[:2], -1)
 
     def _list_values(self, trace: Trace) -> list[float]:
         own = self.variants.get(trace.operations)

@@ -1,25 +1,43 @@
-"""Finding the hooks of a `LightningModule` that change its training. They are read, since a call may load data."""
+"""Finding the hooks of a `LightningModule` that change its training, by reading their code and by running them.
+
+Reading covers the branches that a trial does not take. Running covers the changes that no name in the code reveals.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import inspect
 import re
+import sys
 from collections.abc import Iterator
-from types import CodeType
+from itertools import zip_longest
+from types import CodeType, SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import torch
+from torch.utils._pytree import tree_leaves
 
-from sparkdl.nn.torch_types import list_overrides
+from sparkdl.nn.torch.isolation import isolate, start_training
+from sparkdl.nn.torch.lightning.trainer import Counters, create_view, mute_metrics
 
 # Names that a hook uses to change weights or gradients, and the namespaces of functions that work in place.
 CHANGES = re.compile(r"clip_gradients|(un)?freeze\w*|load_state_dict|update_parameters")
 IN_PLACE = (torch.Tensor, torch.nn.init, torch.nn.utils, torch)
+LIBRARIES = re.compile(r"(torch\w*|(pytorch_)?lightning\w*|numpy|pandas|sklearn|matplotlib|wandb|mlflow|os|logging)\b")
 LOOP_HOOKS = re.compile(
     r"on_(fit|train|train_epoch|train_batch)_\w+|on_(before|after)_(backward|optimizer_step|zero_grad)|setup"
     r"|on_validation_(epoch_)?end|configure_(callbacks|gradient_clipping|model)|optimizer_(step|zero_grad)|backward"
 )
+# A trial of a hook ends before it calls a function of these built-in modules, or one with such a name.
+SYSTEM_MODULES = ("posix", "io", "_io", "_socket", "_posixsubprocess")
+SYSTEM_CALLS = re.compile(r"_?(open|save|dump|write|send|put|connect|export|download|sleep|exit|show|find_and_load).*")
+TRIAL_POSITIONS = (*range(12), 15, 20, 25, 30, 50, 100, 1000, 100_000)  # of both the epoch and the step
+
+
+class _SystemCallReached(BaseException):
+    """Ends the trial of a hook. The hook's own `except Exception` does not catch it."""
 
 
 def changes_training(module: Any, hook: str) -> bool:
@@ -39,7 +57,67 @@ def changes_training(module: Any, hook: str) -> bool:
     step_reads, step_assigns = _list_names(module, "training_step", "forward")
     kinds = (int, float, torch.Tensor, *(() if "compile" in read else (torch.nn.Module,)))
     changed = (getattr(module, name, 0) for name in assigned & step_reads - step_assigns)
-    return any(isinstance(x, kinds) for x in changed)
+    if any(isinstance(x, kinds) for x in changed):
+        return True
+    return hook.startswith("on_") and _changes_state(module, hook, step_reads - step_assigns)
+
+
+def _changes_state(module: Any, hook: str, attributes: set[str]) -> bool:
+    """Run a hook on a copy of the module's state. Return whether it changes a tensor, a layer or these attributes."""
+    view = create_view(module)
+    optimizer = SimpleNamespace(param_groups=[{"params": list(module.parameters()), "lr": 0.1, "weight_decay": 0.1}])
+    view.optimizers.return_value = optimizer
+    view.trainer.optimizers = [optimizer]
+    function = getattr(view, hook)
+    arguments = {name: mock.MagicMock() for name in inspect.signature(function).parameters}
+
+    def list_settings() -> list[Any]:
+        layers = [part for part in module.modules() if not type(part).__module__.startswith("torchmetrics")]
+        values = [x for part in layers[1:] for name, x in vars(part).items() if name[0] != "_" and type(x) is not list]
+        values += [x for name in attributes if not isinstance(x := vars(module).get(name), list)]
+        values += [(p.requires_grad, p.grad is None) for p in module.parameters()]
+        return [x for x in tree_leaves([values, optimizer.param_groups]) if isinstance(x, int | float | str)]
+
+    def list_tensors() -> list[Any]:
+        return [*module.parameters(), *module.buffers(), *(p.grad for p in module.parameters() if p.requires_grad)]
+
+    with isolate(module), mute_metrics(module), contextlib.redirect_stdout(None):
+        start_training(module)
+        for p in module.parameters():
+            p.grad = torch.full_like(p, 1000) if p.requires_grad else None  # large enough to be clipped
+        settings = list_settings()
+        tensors = [x.clone() for x in list_tensors()]
+        for n in TRIAL_POSITIONS:
+            view.trainer.counters = Counters(n, n, n)
+            known = {"batch_idx": n, "optimizer": optimizer}
+            with contextlib.suppress(Exception, _SystemCallReached), _stop_at_system_calls():  # it may need real data
+                function(*(known.get(name, value) for name, value in arguments.items()))
+            if repr(list_settings()) != repr(settings):
+                return True
+        pairs = zip_longest(tensors, list_tensors(), fillvalue=torch.zeros(0))
+        return not all(x.shape == y.shape and torch.allclose(x, y, 0, 0, equal_nan=True) for x, y in pairs)
+
+
+@contextlib.contextmanager
+def _stop_at_system_calls() -> Iterator[None]:
+    """Raise _SystemCallReached before this thread touches a file, a socket or a process, such as to save weights."""
+
+    def check(frame: Any, event: str, builtin: Any) -> None:
+        name = frame.f_code.co_name if event == "call" else builtin.__name__ if event == "c_call" else ""
+        if SYSTEM_CALLS.fullmatch(name) or (event == "c_call" and builtin.__module__ in SYSTEM_MODULES):
+            raise _SystemCallReached
+
+    previous = sys.getprofile()
+    sys.setprofile(check)
+    try:
+        yield
+    finally:
+        sys.setprofile(previous)
+
+
+def reads_counters(module: Any, method: str) -> bool:
+    """Return whether a method reads `current_epoch` or `global_step`."""
+    return not _list_names(module, method)[0].isdisjoint(("current_epoch", "global_step"))
 
 
 def sets_rate(module: Any, method: str) -> bool:
@@ -57,22 +135,33 @@ def reads_batch_index(module: Any) -> bool:
 
 
 def _list_names(module: Any, *methods: str) -> tuple[set[str], set[str]]:
-    """Return the attributes that methods read and assign, including those of the own methods that they use."""
-    own = set(list_overrides(module))
+    """Return the attributes that methods read and assign, including those of the user's functions that they name."""
     read = set(methods)
     assigned = set()
-    while pending := own & read:
-        own -= pending
-        functions = (inspect.unwrap(vars(c)[name]) for c in type(module).__mro__ for name in pending & vars(c).keys())
-        for function in filter(inspect.isfunction, functions):
+    spaces = [vars(cls) for cls in type(module).__mro__]
+    seen = set[Any]()
+    while pending := {f for space in spaces for name in read if (f := _find_own_function(space.get(name)))} - seen:
+        seen |= pending
+        for function in pending:
             key = None
-            for each in () if "lightning." in function.__module__ else _iter_instructions(function.__code__):
+            for each in _iter_instructions(function.__code__):
                 if each.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL"):
                     read.add(each.argval)
                 elif each.opname in ("STORE_ATTR", "STORE_SUBSCR"):
                     assigned.add(each.argval or f"[{key}]")
                 key = each.argval if each.opname == "LOAD_CONST" and isinstance(each.argval, str) else key
+                if each.opname == "LOAD_GLOBAL":
+                    value = function.__globals__.get(each.argval)
+                    spaces.append(vars(value) if inspect.ismodule(value) else {each.argval: value})
     return read, assigned
+
+
+def _find_own_function(value: Any) -> Any:
+    """Return the function behind a method or a decorator, or None if it belongs to a library or is no function."""
+    value = value.__func__ if isinstance(value, staticmethod | classmethod) else value
+    function = inspect.unwrap(value) if inspect.isfunction(value) else None
+    is_own = inspect.isfunction(function) and not LIBRARIES.match(function.__module__ or "")
+    return function if is_own else None
 
 
 def _iter_instructions(code: CodeType) -> Iterator[dis.Instruction]:

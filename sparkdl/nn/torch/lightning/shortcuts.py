@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from sparkdl.nn.torch.calling import list_tensors
+from sparkdl.nn.torch.calling import find_leaves, list_tensors
 from sparkdl.nn.torch.lightning.predicting import call_step
 
 LIBRARIES = ("torch", "sparkdl")
@@ -35,7 +35,7 @@ Slot = tuple[Place, int]  # an operation, and the position of a number among its
 
 
 class Trace(NamedTuple):
-    """The operations that a loss depends on, the numbers that they get, and the ids of the parameters that they use."""
+    """The tensor operations that compute a loss, their numeric arguments, and the ids of the trained parameters."""
 
     operations: tuple[Any, ...]
     numbers: dict[Slot, float]
@@ -106,7 +106,7 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
                 numbers |= {(place, i): x for i, x in enumerate(arguments) if _is_number(x)}
                 options = [x for x in arguments if isinstance(x, bool | str | slice)]
                 operations.append((place, len(arguments), repr(options)))
-        parameters = frozenset(key for key, x in needed.items() if isinstance(x, torch.nn.Parameter))
+        parameters = frozenset(key for key in find_leaves([loss]) if isinstance(needed.get(key), torch.nn.Parameter))
         return Trace(tuple(operations), numbers, parameters)
 
     def _locate(self, function: str) -> Place:

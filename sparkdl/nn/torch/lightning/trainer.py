@@ -20,7 +20,7 @@ ASSUMED_STEPS_PER_EPOCH = 1000
 
 
 class Counters(NamedTuple):
-    """The position of a step in a fit, and the length of that fit."""
+    """The position of a step in a fit and the length of that fit, under the names that Lightning gives them."""
 
     current_epoch: int = 0
     batch_idx: int = 0
@@ -50,24 +50,30 @@ class TrainerStandIn(SimpleNamespace):
 def create_view(module: Any) -> Any:
     """Return a proxy of a `LightningModule` that shares its attributes, and has a fake `trainer`.
 
-    What the proxy logs goes to the dict `trainer.logged`.
+    What the proxy logs goes to the dict `trainer.logged`, and the keyword arguments to `trainer.log_options`.
     """
     trainer: TrainerStandIn = TrainerStandIn(
         datamodule=SimpleNamespace(train_dataloader=lambda: trainer.train_dataloader),
         logged={},
+        log_options={},
         **dict.fromkeys(("model", "lightning_module"), module),
         **dict.fromkeys(("accumulate_grad_batches", "num_devices", "num_nodes", "world_size", "is_global_zero"), 1),
         **dict.fromkeys(("global_rank", "local_rank", "sanity_checking", "testing"), 0),
         **{name: mock.MagicMock() for name in ("logger", "loggers", "optimizers", "lr_scheduler_configs")},
     )
+
+    def log_dict(_: Any, dictionary: Any, *args: Any, **options: Any) -> None:
+        for name, value in getattr(dictionary, "items", list)():  # a muted metric returns NaN in place of its dict
+            trainer.logged[name] = value
+            trainer.log_options[name] = options
+
     members = {
         "trainer": trainer,
         "train_dataloader": lambda _: trainer.train_dataloader,
         "current_epoch": property(lambda _: trainer.current_epoch),
         "global_step": property(lambda _: trainer.global_step),
-        "log": lambda _, name, value, *args, **kwargs: trainer.logged.update({name: value}),
-        # A muted metric returns NaN in place of its dict.
-        "log_dict": lambda _, dictionary, *args, **kwargs: trainer.logged.update(getattr(dictionary, "items", list)()),
+        "log": lambda _, name, value, *args, **options: log_dict(_, {name: value}, **options),
+        "log_dict": log_dict,
         "print": lambda *_, **__: None,
         **{name: mock.MagicMock() for name in ("logger", "loggers", "optimizers", "lr_schedulers")},
     }

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -60,6 +61,22 @@ class Form(NamedTuple):
     counters: Counters = Counters(LATE_STEP, LATE_STEP, LATE_STEP)
 
 
+class Logged(NamedTuple):
+    """How a step logs a key.
+
+    Attributes:
+        is_validation: Whether `validation_step` logs it.
+        is_loss: Whether its value is the loss, or None for a value of torchmetrics.
+        on_step: Whether Lightning reports the value of each batch.
+        on_epoch: Whether Lightning reports the mean of each epoch.
+    """
+
+    is_validation: bool
+    is_loss: bool | None = None
+    on_step: bool = False
+    on_epoch: bool = True
+
+
 class TrainingStep:
     """Runs `training_step` on the columns of a `DataSpec`.
 
@@ -72,8 +89,9 @@ class TrainingStep:
         predictor: "predict_step" or "forward", or None if the last layer of the step predicts.
         reads_labels: Whether the loss depends on the labels.
         is_sum: Whether the loss is a sum over the rows.
-        logged: For each key that a step logs, whether `validation_step` does so, and whether its value is the loss.
-            That is None for a value of torchmetrics.
+        changes_labels: Whether a batch transfer hook changes the values of the labels.
+        logged: The keys that `training_step` and `validation_step` log.
+        table: The values that depend on `current_epoch`, `global_step` or `batch_idx`, if the step reads those.
     """
 
     def __init__(self, module: Any, spec: Any, stops_at_loss: bool = False) -> None:
@@ -82,7 +100,7 @@ class TrainingStep:
         self._end: Place | None = None
         self._shortcuts = Shortcuts({})  # of the latest call
         self._loss_place: Place | None = None  # likewise
-        self._table: CounterTable | None = None
+        self.table: CounterTable | None = None
         self._assertions: dict[Place, bool] = {}
         self._label_names = tuple(spec.label_columns)
         self._methods = [name for name in PREDICTORS if name in list_overrides(module)]
@@ -96,15 +114,16 @@ class TrainingStep:
         self.predictor: str | None = None
         self.reads_labels = True
         self.is_sum = False
-        self.logged: dict[str, tuple[bool, bool | None]] = {}
+        self.logged: dict[str, Logged] = {}
+        self.changes_labels = False
+        self._predicts_with_counters = False
 
     def list_step_values(self, epochs: int, steps: int, accumulate: int) -> Array | None:
         """Return the numbers that the graph reads in each epoch and step of a fit, if it reads any."""
-        if self._table is None or self._form is None:
+        if self.table is None or self._form is None or not self.table.columns:
             return None
         with isolate(self._view), self._mute(self._form):
-            values = self._table.fill(epochs, steps, accumulate)
-        return values if values.size else None
+            return self.table.fill(epochs, steps, accumulate, self._predicts_with_counters)
 
     def _run(self, columns: Columns, labels: Any) -> dict[str, Any]:
         if self._form is None and self._progress != LATE_STEP and not torch.compiler.is_exporting():
@@ -118,6 +137,18 @@ class TrainingStep:
                 self._progress = LATE_STEP  # other types of inputs would only hide the cause
         if self._form is None:
             raise InvalidValueError(str(self.error))
+        return self._run_variants(self._form, columns, labels)
+
+    def _run_variants(self, form: Form, columns: Columns, labels: Any, at: Counters | None = None) -> Any:
+        if self.table is None or not self.table.columns:
+            return self._run_step(form, columns, labels, {})
+
+        def run(counters: Counters, tensors: dict[Slot, Any]) -> Any:
+            return self._run_step(form._replace(counters=counters), columns, labels, tensors)
+
+        return self.table.select(run, next(self._view.parameters()).dtype, at)
+
+    def _run_step(self, form: Form, columns: Columns, labels: Any, tensors: dict[Slot, Any]) -> dict[str, Any]:
         recording = Recording()
         layers: list[Any] = []
         with contextlib.ExitStack() as hooks:
@@ -125,24 +156,14 @@ class TrainingStep:
                 if part is not self._view and any(True for _ in part.parameters()):
                     hooks.enter_context(part.register_forward_hook(lambda *call: layers.append(call[-1])))
             given = columns if self._shares_results else tree_map(torch.clone, columns)
-            loss = self._compute_variants(self._form, given, labels, recording)
+            loss = self._compute_loss(form, given, labels, recording, tensors)
+        if tensors and self._view.training:
+            raise InvalidValueError(f"{RULE}.")
         if self.predictor is None:
             return {"loss": loss, "logits": _find_scores(layers[::-1])}
         if not self._shares_results:
             recording = Recording()
         return {"loss": loss, "logits": self._predict(columns, recording.replay(self._view))}
-
-    def _compute_variants(self, form: Form, columns: Columns, labels: Any, recording: Recording) -> Any:
-        if self._table is None or not self._table.columns:
-            return self._compute_loss(form, columns, labels, recording)
-
-        def run(counters: Counters, tensors: dict[Slot, Any]) -> Any:
-            loss = self._compute_loss(form._replace(counters=counters), columns, labels, recording, tensors)
-            if tensors and self._view.training:
-                raise InvalidValueError(f"{RULE}.")
-            return loss
-
-        return self._table.compute_loss(run, torch.zeros((), dtype=next(self._view.parameters()).dtype))
 
     def _compute_loss(
         self,
@@ -156,9 +177,7 @@ class TrainingStep:
         view = self._view
         view.trainer.counters = form.counters
         view.trainer.logged.clear()
-        labels = labels.to(next(view.parameters()).dtype if form.takes_floats else torch.int64)
-        labels = labels.unsqueeze(1) if form.adds_axis else labels
-        batch = self._list_batches(columns, labels)[form.batch]
+        batch = self._build_batch(form, columns, labels)
         shortcuts = self._shortcuts = Shortcuts(self._assertions, self._end, tensors)
         try:
             with self._mute(form), shortcuts, recording or contextlib.nullcontext():
@@ -171,6 +190,10 @@ class TrainingStep:
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise TypeError('it must return one number as a tensor, or a dict with that under "loss"')
         return loss.reshape(()) if loss.ndim else loss
+
+    def _build_batch(self, form: Form, columns: Columns, labels: Any) -> Any:
+        labels = labels.to(next(self._view.parameters()).dtype if form.takes_floats else torch.int64)
+        return self._list_batches(columns, labels.unsqueeze(1) if form.adds_axis else labels)[form.batch]
 
     def _mute(self, form: Form) -> contextlib.AbstractContextManager[None]:
         return mute_metrics(self._view) if form.mutes_metrics else contextlib.nullcontext()
@@ -209,20 +232,31 @@ class TrainingStep:
             raise InvalidValueError("It sets the learning rate. Do that in a scheduler or in optimizer_step.")
         if self._view.trainer.is_counter_read or reads_batch_index(self._view):
             self._follow_counters(form, columns, labels)
-        if self._table is not None and self._table.columns:
-            form = form._replace(counters=next(iter(self._table.variants.values())).counters)
-        elif self._table is not None and evaluate(form._replace(counters=Counters(1, 1, 1))) != loss:
+        if self.table is not None and self.table.columns:
+            form = form._replace(counters=next(iter(self.table.variants.values())).counters)
+        elif self.table is not None and evaluate(form._replace(counters=Counters(1, 1, 1))) != loss:
             raise InvalidValueError(f"{RULE}.")
         self.is_sum = is_summed(lambda copies: evaluate(form, copies=copies))
-        self._read_logs(form, columns, labels, evaluate(form))
+        with contextlib.suppress(Exception):  # large labels reveal a sum next to a penalty, but may be invalid
+            self.is_sum |= labels.is_floating_point() and is_summed(
+                lambda copies: evaluate(form, 1000 * labels, copies)
+            )
+        self._read_logs(form, columns, labels, evaluate)
+        if self._label_names:
+            batch = self._build_batch(form, columns, labels)
+            old = list_tensors(batch)[-1]
+            new = [y for y in list_tensors(transfer_batch(self._view, batch, False)) if y.numel() == old.numel()]
+            self.changes_labels = bool(new) and not any(_are_equal(y.double(), old) for y in new)
         with contextlib.suppress(Exception):  # 0 may be no valid label
             self.reads_labels = evaluate(form, torch.zeros_like(labels)) != evaluate(form, torch.ones_like(labels))
         if self._label_names and not self.reads_labels:
             self.unused.append("the label (training_step does not read it)")
         self._choose_predictor(form, columns, labels)
+        if self.table is not None and self.predictor:
+            self._check_predictions(form, columns, labels)
         if self._assertions:
             self.unused.append("its assertions on the values of tensors")
-        if self._stops_at_loss and (self._table is None or len(self._table.variants) == 1):
+        if self._stops_at_loss and (self.table is None or len(self.table.variants) == 1):
             self._find_end(partial(evaluate, form))
         self._form = form
         self.error = None
@@ -230,6 +264,7 @@ class TrainingStep:
     def _follow_counters(self, form: Form, columns: Columns, labels: Any) -> None:
         end = self._loss_place
 
+        @torch.enable_grad()  # type: ignore[untyped-decorator]
         def trace(counters: Counters) -> Trace:
             snapshot = Snapshot(self._view)
             kept = self._end
@@ -249,25 +284,52 @@ class TrainingStep:
                 self._end = kept
 
         with isolate(self._view), self._mute(form):
-            self._table = CounterTable(trace)
+            self.table = CounterTable(trace)
         has_statistics = any(getattr(part, "running_mean", None) is not None for part in self._view.modules())
-        if len(self._table.variants) > 1 and has_statistics:
+        if len(self.table.variants) > 1 and has_statistics:
             raise InvalidValueError(
                 "With BatchNorm, it must not branch on current_epoch, global_step or batch_idx. Multiply by the "
                 "condition instead, as in float(self.current_epoch > 4) * term."
             )
 
-    def _read_logs(self, form: Form, columns: Columns, labels: Any, loss: float) -> None:
-        is_constant = self._table is None or not self._table.columns  # validation does not follow the counters
-        for step in ("training_step", "validation_step"):
-            torch.default_generator.manual_seed(0)
-            with contextlib.suppress(Exception):  # a validation step need not return a loss
-                self._compute_loss(form, tree_map(torch.clone, columns), labels, step=step)
-            is_validation = step == "validation_step"
-            for key, value in self._view.trainer.logged.items():
-                number = float(value) if isinstance(value, float) or getattr(value, "ndim", 1) == 0 else math.nan
-                is_loss = math.isclose(number, loss, rel_tol=1e-5) and (is_constant or not is_validation)
-                self.logged[key] = is_validation, None if math.isnan(number) else is_loss
+    def _check_predictions(self, form: Form, columns: Columns, labels: Any) -> None:
+        """Find out whether the predictions depend on the counters. Raise ValueError if the table misses how they do."""
+        assert self.table is not None
+        seen = []
+        for counters in (form.counters, *(Counters(n, n, n) for n in (0, 1, LATE_STEP))):
+            self._view.trainer.counters = counters
+            with isolate(self._view), self._mute(form), contextlib.suppress(LookupError):  # a list of factors may end
+                torch.default_generator.manual_seed(0)
+                seen.append(self._predict(tree_map(torch.clone, columns), Recording()))
+                if _are_equal(seen[0], seen[-1]):
+                    continue
+                self._predicts_with_counters = True
+                if not _are_equal(self._run_variants(form, columns, labels, counters)["logits"], seen[-1]):
+                    raise InvalidValueError(
+                        f"{self.predictor} may use current_epoch and global_step only as training_step does."
+                    )
+
+    def _read_logs(self, form: Form, columns: Columns, labels: Any, evaluate: Callable[[Form], float]) -> None:
+        forms = [form]
+        if self.table is not None:
+            forms += [form._replace(counters=Counters(n, n, n)) for n in (0, 13)]
+        follows_index = self.table is not None and self.table.follows_batch_index  # validation has other batches
+        for step, is_validation in (("training_step", False), ("validation_step", True)):
+            differs: dict[str, bool] = defaultdict(bool)
+            for each in forms:
+                loss = math.nan
+                with contextlib.suppress(Exception):  # a validation step need not return a loss
+                    loss = evaluate(each)
+                    self._view.trainer.logged.clear()
+                    torch.default_generator.manual_seed(0)
+                    self._compute_loss(each, tree_map(torch.clone, columns), labels, step=step)
+                for key, value in self._view.trainer.logged.items() if loss == loss else ():
+                    number = float(value) if isinstance(value, float) or getattr(value, "ndim", 1) == 0 else math.nan
+                    differs[key] |= not math.isclose(number, loss, rel_tol=1e-5) or (is_validation and follows_index)
+                    options = self._view.trainer.log_options[key]
+                    on_step = options.get("on_step", not is_validation)
+                    is_loss = None if math.isnan(number) else not differs[key]
+                    self.logged[key] = Logged(is_validation, is_loss, on_step, options.get("on_epoch", is_validation))
 
     def _find_end(self, evaluate: Callable[[], float]) -> None:
         """Make later calls stop at the loss, if the same operation computes it in training and evaluation mode."""
@@ -316,6 +378,7 @@ class TrainingStep:
             self.error = InvalidValueError(f"It raised {type(error).__name__}: {reason}{locate_error(error)}")
 
     def _choose_predictor(self, form: Form, columns: Columns, labels: Any) -> None:
+        self._view.trainer.counters = form.counters
         classes = None  # what a `predict_step` without scores returns
         for name in self._methods:
             self.predictor = name
@@ -344,16 +407,8 @@ class TrainingStep:
     def _compare_with_step(self, form: Form, columns: Columns, labels: Any, alone: Recording, expected: Any) -> None:
         """Check whether the prediction can reuse the training step's results, and enable the reuse if so.
 
-        Raise ValueError if `forward` would get other features than in training, except for a random augmentation, or
-        if the prediction depends on the counters.
+        Raise ValueError if `forward` would get other features than in training, except for a random augmentation.
         """
-        runs = []
-        for counters in (Counters(), Counters(LATE_STEP, LATE_STEP, LATE_STEP)) if self._table else ():
-            self._view.trainer.counters = counters
-            torch.default_generator.manual_seed(0)
-            runs.append(self._predict(tree_map(torch.clone, columns), Recording()))
-        if runs and not _are_equal(*runs):
-            raise InvalidValueError(f"{self.predictor} must not depend on current_epoch or global_step.")
         step = Recording()
         state = torch.get_rng_state()
         self._compute_loss(form, columns, labels, step)
