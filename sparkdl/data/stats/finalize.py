@@ -31,6 +31,7 @@ from sparkdl.data.stats.label_stats import LabelSummary
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.identifiers import _warn_of_identifiers_in_array
 from sparkdl.data.tabular.kinds.chat import Chat
+from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.tabular.warnings import find_suspicious_columns, warn_of_empty_features
 from sparkdl.data.text_labels import find_missing_labels
 from sparkdl.errors import DataError, TrainingError
@@ -78,6 +79,9 @@ def build_data_info(
     label_format = _settle_label_format(stats, packing, not is_new)
     if isinstance(chat := spec.columns.get(spec.features[0]), Chat) and getattr(preprocess, "grows", True):
         chat.check_training_rows(stats.truncated, stats.rows, is_new=preprocess is None)
+    for name, kind in spec.columns.items():
+        if isinstance(kind, Text) and is_new and spec.label is not None:
+            kind._check_cuts(name, stats.truncated, stats.rows)
     stats._log_notices(packing)
     if (text := format_row_errors(stats, packing)) is not None:
         sizes = {shape: each.rows for (name, shape), each in stats.sizes.items() if name == packing.features.name}
