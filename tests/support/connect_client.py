@@ -166,6 +166,13 @@ def score_prompts(spark: SparkSession, folder: Path) -> dict[str, Any]:
     return {"tasks": tasks, "message": message, "rows": int(read_ledger(folder / "job.csv").rows.sum())}
 
 
+def score_unreadable_values(spark: SparkSession) -> None:
+    """Score a value in an unknown unit, which the client's log must report."""
+    rows = pa.table({"weight": [f"{i} kg" for i in range(60)], "y": np.arange(60.0)})
+    model = sparkdl.fit(rows, {"name": "tabular", "bags": 1, "hidden": 4}, label="y", epochs=1, workers=1)
+    model.transform(spark.createDataFrame([("3 lb",), ("5 kg",)], "weight string")).collect()
+
+
 def find_mapped_file(spark: SparkSession) -> str:
     """Return the name of the file that a task maps a large shared array from."""
     shared = share_with_tasks(spark, {"w": np.arange(100_000.0)})
@@ -216,6 +223,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
     check_statistics_are_merged_on_the_executors(spark)
+    score_unreadable_values(spark)
     results["mapped"] = find_mapped_file(spark)
     results["prompts"] = score_prompts(spark, folder)
     results["cancelled"] = cancel_fits(spark)

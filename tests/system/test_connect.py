@@ -111,6 +111,10 @@ def test_lost_shards_are_rebuilt(folder: Path) -> None:
     assert "rewriting all of them" in (folder / "client.log").read_text()
 
 
+def test_the_client_reports_unreadable_values(folder: Path) -> None:
+    assert "column 'weight': unreadable values, such as '3 lb'" in (folder / "client.log").read_text()
+
+
 def test_queued_job_is_reported(results: dict[str, Any]) -> None:
     slots, _, second_warning, *_ = results["queued"]
     assert slots == 2

@@ -19,7 +19,7 @@ from pyspark.sql import types as T
 
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
-from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings
+from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings, report_unreadable_values
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
@@ -90,6 +90,7 @@ def transform(
     scorer.data.match_training_column_types(resolve_dataframe_storage(as_trained, spec))
     if not outputs:
         return df
+    report_unreadable_values(as_trained, scorer.data)
     inputs = df.columns
     df, sources = _add_source_columns(df, spec.required_columns, renamed)
     frozen = [encoder for encoder in scorer.data.encoders.values() if encoder.weights]
