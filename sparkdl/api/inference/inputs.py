@@ -16,6 +16,7 @@ from sparkdl._base.inputs import Inputs
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import reject_image_paths
+from sparkdl.api.inference.scoring import _reshape_samples
 from sparkdl.api.sources import read_rows
 from sparkdl.data import Categories, Chat, DataInfo, PaddedTensor, Tensor, Text
 from sparkdl.data.conventions.chats import is_message
@@ -28,6 +29,7 @@ from sparkdl.data.source.array_pairs import convert_features
 from sparkdl.data.source.frames import ArrowStream, convert_frame, is_instance, is_rdd, is_spark_frame
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.text.encoders import is_finished
+from sparkdl.data.vision.views import Box
 from sparkdl.errors import ConfigError, DataError, reraise_as
 
 if TYPE_CHECKING:
@@ -88,9 +90,26 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     try:
         array = np.asarray(x)
         # The scorer lists the required columns.
-        return array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
+        array = array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
     except (TypeError, ValueError) as e:
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
+    if not (crop := build_crop_matrices(info)):
+        return array
+    return np.asarray(np.einsum("ih,jw,nhwc->nijc", *crop, _reshape_samples(array, info.shape), optimize=True))
+
+
+def build_crop_matrices(info: DataInfo) -> list[Array]:
+    """Return the matrices (H, H) and (W, W) that enlarge an array's center as that of a file, or [] without a crop.
+
+    As in torchvision, a PyTorch module takes arrays that are already cropped.
+    """
+    spec = info.spec
+    if spec.crop_fraction in (None, 1) or not spec._crops_arrays or spec.reading.crops_after_resizing:
+        return []
+    size = info.shape[0], info.shape[1]
+    centers = Box.center(size, size[1] / size[0], spec.crop_fraction).locate_pixels(size, size)
+    distances = (np.clip(each - 0.5, 0, len(each) - 1)[:, None] - np.arange(len(each)) for each in centers)
+    return [np.maximum(1 - np.abs(each), 0).astype(np.float32) for each in distances]
 
 
 def is_one_text(x: Any, info: DataInfo) -> bool:

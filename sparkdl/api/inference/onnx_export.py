@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.api.inference._onnx_statistics import describe_time_inputs, emit_target_statistics, list_exported_features
+from sparkdl.api.inference.inputs import build_crop_matrices
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -56,7 +57,7 @@ def export_with_sidecar(model: Model, params: Array, data: DataInfo, input_dtype
         emit_target_statistics(writer, data.preprocess)
         x = emit_tabular_input(writer, data.preprocess.shape)
     else:
-        x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
+        x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape, build_crop_matrices(data))
     task = get_task(data, model.loss)
     outputs = task.emit_onnx_outputs(writer, Network(*unfreeze(model, params)), data, x)
     proto = writer.build_with_outputs(outputs or {"output": _emit_predictions(writer, model, params, x)})
@@ -119,7 +120,7 @@ def _emit_cast(writer: GraphWriter, x: ExportedTensor, source: str, target: str)
 
 
 def _emit_preprocess(
-    writer: GraphWriter, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape
+    writer: GraphWriter, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape, crop: Sequence[Array]
 ) -> ExportedTensor:
     """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
     dtype = "float64" if "float64" in dtypes.values() else "float32"
@@ -127,6 +128,10 @@ def _emit_preprocess(
     inputs = ((writer.add_input(name, column_shape, ELEMENT_TYPES[own]), own) for name, own in dtypes.items())
     columns = [_emit_cast(writer, column, own, dtype) for column, own in inputs]
     x = columns[0] if len(columns) == 1 else writer.reshape(writer.concatenate(columns), shape)
+    for axis, matrix in enumerate(crop):
+        constant = writer.add_weight(f"input/crop{axis}", matrix.astype(dtype), keep_dtype=True)
+        x = writer.reshape(x, (*shape[: axis + 1], math.prod(shape[axis + 1 :])))
+        x = writer.add_node("MatMul", [constant, x.name], x.shape)
     steps = [("Mul", "scale", np.array(preprocess.scale))] if preprocess.scale != 1 else []
     if preprocess.mean is not None and preprocess.std is not None:
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]

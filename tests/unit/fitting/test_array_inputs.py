@@ -1,6 +1,7 @@
 """Images and lists as they come, and the augmentations that a fit chooses for them."""
 
 import io
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ from PIL import Image
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.apps.images.invariance import choose_augmentations
-from sparkdl.data import Flip, RandomCrop
+from sparkdl.data import DataInfo, Flip, RandomCrop
 from sparkdl.data.io.padding import pad_lists
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import ConfigError
@@ -195,3 +196,23 @@ def test_estimators_take_files_and_lists(spark):
     assert on_files.transform(df).where("prediction is not null").count() == 120
     on_lists = NeuralNetworkClassifier(featuresCol="series", network=LSTM, numWorkers=2).fit(df)
     assert on_lists.transform(df).where("prediction = label").count() == 120
+
+
+@pytest.mark.long
+def test_arrays_and_onnx_inputs_are_cropped_like_files(tmp_path):
+    runtime = pytest.importorskip("onnxruntime")
+    x = np.random.default_rng(0).integers(0, 256, (8, 16, 24, 3), np.uint8)
+    files = [str(tmp_path / f"{i}.png") for i in range(len(x))]
+    for pixels, path in zip(x, files, strict=True):
+        Image.fromarray(pixels).save(path)
+    model = fit(files, CNN, augment=["random_resized_crop"], epochs=20)
+    expected = model.predict(files)
+    np.testing.assert_allclose(model.predict(x), expected, atol=3e-3)  # files are rounded to 8 bits
+    model.save_onnx(tmp_path / "model.onnx")
+    (exported,) = runtime.InferenceSession(tmp_path / "model.onnx").run(None, {"x": x.astype(np.float32)})
+    np.testing.assert_allclose(exported, model.predict(x), atol=1e-5)
+    stored = model.data.to_json()
+    del stored["crops_arrays"]
+    earlier = replace(model, data=DataInfo.from_json(stored))
+    np.testing.assert_allclose(earlier.predict(x), model.scorer.predict(x))
+    assert np.abs(earlier.predict(x) - expected).max() > 0.01
