@@ -17,11 +17,12 @@ class Corrections:
     """Exceptions to the rules by which rows are read. They follow from the data and the model that reads it.
 
     Attributes:
-        missing_labels: Labels that make a row invalid.
+        missing_labels: Labels whose rows are skipped.
         moved: Values of `hash_for_validation_split` whose row, or group of rows, goes to the other side of the split.
         known_label_format: Number format of the label in the training file or the stored model, or "".
         label_formats: Formats in which ambiguous text labels are read, in the data and in separate validation data.
         has_varied_rows: Whether the features vary so much that equal rows are copies, and no coincidence.
+        row_ids: Features that only identify rows, so that rows which differ in nothing else are copies.
     """
 
     missing_labels: tuple[str, ...] = ()
@@ -29,6 +30,7 @@ class Corrections:
     known_label_format: str = ""
     label_formats: tuple[str, ...] = ("", "")
     has_varied_rows: bool = False
+    row_ids: tuple[str, ...] = ()
 
     def get_label_format(self, is_validation: bool) -> str:
         """Return the format in which to read ambiguous text labels."""

@@ -28,6 +28,8 @@ SEPARATORS = "|;,"  # of tags, in order of precedence
 ZEROS_AND_ONES = {"0", "1", "0.0", "1.0", "False", "True"}
 COMBINATIONS_PER_TAG = 2  # which the eight points of the compass, such as "north east", do not exceed
 _CODE = re.compile(r"(?!YES$|NO$|TRUE$|FALSE$)[A-Z]{2,5}")
+_REGION = re.compile(r"(?i)europe|asia|africa|america")
+_ANSWER = re.compile(r"(?i)yes|no|true|false|(fe)?male|[ynmft]")
 
 
 def find_missing_labels(labels: Collection[str], spec: DataSpec, classes: Collection[object] = ()) -> list[str]:
@@ -41,9 +43,17 @@ def find_missing_labels(labels: Collection[str], spec: DataSpec, classes: Collec
         return sorted(markers.difference(classes))
     markers |= {label for label in labels if label.strip() in MISSING_MARKERS}
     others = {*labels, *map(str, classes)}.difference(markers)
-    has_codes = 2 * sum(bool(_CODE.fullmatch(label)) for label in others)
-    real = ("Na", "NA") if has_codes > len(others) else ("Na",)
+    codes = [*filter(_CODE.fullmatch, others)]
+    real = ("Na", "NA") if 2 * len(codes) > len(others) or sum(len(code) == 2 for code in codes) > 1 else ("Na",)
     return sorted(label for label in markers if label.strip() not in real and label not in classes)
+
+
+def is_na_missing(labels: Collection[str], has_missing_features: bool) -> bool:
+    """Return whether the label "NA" is evidently R's missing value, and no abbreviation such as North America."""
+    others = {*labels} - {"NA"}
+    if any(_CODE.fullmatch(label) or _REGION.search(label) for label in others):
+        return False
+    return has_missing_features or all(label == label.lower() or _ANSWER.fullmatch(label) for label in others)
 
 
 def standardize_numbers(texts: pa.Array) -> pa.Array:

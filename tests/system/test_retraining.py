@@ -27,7 +27,7 @@ CONF = ROOT / "conf" / "retrain-flights.toml"
 # After one epoch on one day, a version is no better than a constant, so the rules must let it pass.
 LENIENT = ("evaluation.confidence=0.001", "evaluation.margin=0.1")
 SMALL = ("lake.since=2013-01-28", "training.epochs=1", "window.first=2", *LENIENT)
-MOST_JOBS = 28  # Spark jobs per run; each costs at least 0.1 s
+MOST_JOBS = 26  # Spark jobs per run; each costs at least 0.1 s
 
 
 @pytest.fixture(scope="module")

@@ -2,41 +2,20 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import get_logical_type, is_number
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.label_kinds.base import to_fixed_binary
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
-from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.vision.payloads import PayloadDecoder
 
-MIN_MEASUREMENTS = 4
 MAX_COPIES = 20  # more equal rows suggest a table of few levels, which needs them on both sides
-MAX_CHANCE_COPIES = 0.01  # per sampled row
-
-
-def has_varied_rows(spec: DataSpec, fields: Sequence[pa.Field], read_sample: Callable[[list[str]], pa.Table]) -> bool:
-    """Return whether a table's first rows would hardly be equal by chance, if its scalar columns were independent."""
-    names = [field.name for field in fields if not pa.types.is_nested(get_logical_type(field.type))]
-    names += [name for name in names if isinstance(spec.columns.get(name), Text)]  # a text says more than one value
-    is_table = spec.columns or spec.numbers or not all(is_number(field.type) for field in fields)
-    if len(names) < 2 or spec.key or not (is_table and spec.reading.groups_copies and spec.random_valid_fraction):
-        return False
-    sample = read_sample([*dict.fromkeys(names)])
-    counts = (decode_arrow_encodings(sample[name].combine_chunks()).value_counts().field("counts") for name in names)
-    chances = [np.square(each.to_numpy() / len(sample)).sum() for each in counts]
-    return bool(len(sample) * math.prod(chances) < MAX_CHANCE_COPIES)
 
 
 class OccurrenceCounter:
@@ -79,9 +58,8 @@ class DuplicateRowTrainValidSplitter:
     """Divides identical rows between the training and validation sets in the ratio given by `valid_fraction`.
 
     Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
-    moves some of the copies to the other set. The outcome does not depend on the order of the rows. Rows of a table
-    that agree in varied columns or in several measurements are no coincidence, and stay together, because they would
-    leak their label.
+    moves some of the copies to the other set. The outcome does not depend on the order of the rows. Up to MAX_COPIES
+    equal rows of varied data are no coincidence, and stay together, because they would leak their label.
 
     Only here are all copies of a row together and numbered, so the training rows are also sampled here.
 
@@ -110,7 +88,7 @@ class DuplicateRowTrainValidSplitter:
         stays = np.ones(len(h), bool)
         if splits_copies:
             moved_rows = self._packing._corrections.moved
-            is_copy = self._find_copies(rows, earlier)
+            is_copy = self._find_copies(rows, h, earlier)
             is_valid = validation_mask(h, spec.random_valid_fraction, earlier, moved=moved_rows, follows_first=is_copy)
             stays = is_valid == valid
         if is_sampled:
@@ -124,16 +102,14 @@ class DuplicateRowTrainValidSplitter:
         if stays.any():
             yield valid, rows.filter(pa.array(stays))
 
-    def _find_copies(self, rows: pa.RecordBatch, earlier: Array) -> Array | bool:
-        """Return a mask (N,) of the duplicates that are not equal by chance."""
-        table = self._packing.features.table
-        if not (table and self._packing.spec.reading.groups_copies and earlier.any()):
+    def _find_copies(self, rows: pa.RecordBatch, h: Array, earlier: Array) -> Array | bool:
+        """Return a mask (N,) of the duplicates that are taken for copies, and collect the evidence that checks this."""
+        if not self._packing._corrections.has_varied_rows:
             return False
-        records = np.ascontiguousarray(batch_to_columns(rows)["x"]).view(build_record_dtype(table))
-        fields = (records[f"f{i}"].reshape(len(earlier), -1) for i, column in enumerate(table) if not column.origin)
-        measurements = sum((x % 1 > 0).sum(axis=1) for x in fields if x.dtype.kind == "f")
-        is_copy: Array = (measurements >= MIN_MEASUREMENTS) | self._packing._corrections.has_varied_rows
-        return is_copy & (earlier < MAX_COPIES)
+        is_copy: Array = (earlier > 0) & (earlier < MAX_COPIES)
+        self.stats._copies.grouped += int(is_copy.sum())
+        self.stats._copies.add(self._packing, batch_to_columns(rows)["x"], hash_copies(h, earlier))
+        return is_copy
 
     def _sample(self, rows: pa.RecordBatch, priorities: Array, is_training: Array) -> None:
         if is_training.any():

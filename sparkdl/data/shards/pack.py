@@ -258,6 +258,8 @@ class _ShardFormatConverter:
         kept = ~problems.bad
         if spec.unlabelled is not None and self._label_kind.list_row_labels(spec):
             kept &= self._compute_labeled_row_mask(y, spec.unlabelled)
+        for marker in self._packing._corrections.missing_labels:
+            kept &= self._compute_labeled_row_mask(y, marker)
         self.usable = kept
         if not kept.any():
             return None
@@ -319,14 +321,14 @@ class _ShardFormatConverter:
         corrections = self._packing._corrections
         preferred = corrections.get_label_format(is_validation)
         standardize = partial(self.stats._label_stats.formats[is_validation].standardize, preferred=preferred)
-        missing = corrections.missing_labels
+        missing = corrections.missing_labels if self.spec.handle_invalid == "skip" else ()
         batch = LabelBatch(rows, self.spec, self.label, problems, self._image_sizes, missing, standardize)
         y = self._label_kind.read(batch)
         self.label = batch.storage
         self._stored |= batch.stored
         return y
 
-    def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int) -> Array:
+    def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int | str) -> Array:
         """Return a mask (N,) of the labeled rows, meaning those whose label is not `unlabeled_value`."""
         value = pa.scalar(str(unlabeled_value) if self.label.kind == "string" else unlabeled_value, y.type)
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
@@ -345,6 +347,13 @@ class _ShardFormatConverter:
         x_hash = self._stored["x_hash"] if "x_hash" in self._stored else hash_rows(content.view(np.uint8))
         label = pa.array(self._stored["y_hash"]) if "y_hash" in self._stored else y
         h = _compute_row_hashes([keys[name] for name in spec.key], x_hash, None if is_label_unused else label, w)
+        if ids := self._packing._corrections.row_ids:  # the other columns act as a key
+            if table := self.features.table:
+                others = select_identifying_bytes(table, x[:, 0].view(build_record_dtype(table)), ids)
+            else:
+                others = x.compress([name not in ids for name in self.features.columns], axis=1).view(np.uint8)
+            group = _compute_row_hashes([], hash_rows(others), None if is_label_unused else label, w)
+            h = combine_key_and_content_hashes(group, h)
         if self._is_validation is not None:
             valid = np.full(len(x), self._is_validation)
         elif spec.valid_time is not None:

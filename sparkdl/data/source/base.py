@@ -19,7 +19,6 @@ from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import check_ml_attributes, record_ml_attributes
-from sparkdl.data.shards.duplicates import has_varied_rows
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
@@ -202,7 +201,7 @@ class Source(ABC):
         _, *valid = self._open_splits(spec)
         if spec.pads_labels:
             spec = spec.pad_labels(max(1, *self.measure_lengths(spec, spec.label_name)))
-        is_varied = has_varied_rows(spec, self.get_fields(spec.features), self.read_sample)
+        is_varied = spec.reading.groups_copies  # until the statistics of all rows disprove it
         corrections = Corrections(known_label_format=self._find_label_format(spec), has_varied_rows=is_varied)
         with (
             self._open_writer(placement, next(iter(valid), None), broadcast) as write,

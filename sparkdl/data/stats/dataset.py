@@ -20,6 +20,7 @@ from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.copies import CopyEvidence
 from sparkdl.data.stats.invalid_rows import (
     NOTICES,
     OUTSIDE_DOMAIN,
@@ -101,6 +102,7 @@ class DatasetStats:
         self.split_extent = (1.0, 0.0)
         self._label_stats = LabelStats()
         self._receipt = RowReceipt()
+        self._copies = CopyEvidence()
 
     def add_invalid_rows(self, findings: InvalidRowCollector) -> None:
         """Add one batch's row count and its invalid rows to the statistics."""
@@ -229,6 +231,7 @@ class DatasetStats:
         self._merge_label_counts(other.labels)
         self._label_stats.merge(other._label_stats)
         self._receipt.merge(other._receipt)
+        self._copies.merge(other._copies)
         if self.moments is None:
             self.moments = other.moments
         elif other.moments is not None and other.moments.columns == self.moments.columns:
@@ -258,6 +261,7 @@ class DatasetStats:
                 "shapes": sorted(self.shapes),
                 "labels": None if self.labels is None else sorted(self.labels.items()),
                 "label_stats": self._label_stats.to_json(),
+                "copies": self._copies.to_json(),
                 "receipt": vars(self._receipt),
                 "moments": None if self.moments is None else self.moments.to_json(),
                 "target": None if self.target is None else self.target.to_json(),
@@ -271,6 +275,7 @@ class DatasetStats:
         data = json.loads(text)
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
+        new._copies = CopyEvidence(data["copies"]["grouped"], RowSample.from_json(data["copies"]["sample"]))
         new._update_group_key_hash_range(*data["split_extent"])
         new.found = {(column, reason): InvalidRowSummary(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): InvalidRowSummary(*rest) for column, shape, *rest in data["sizes"]}

@@ -33,7 +33,7 @@ from sparkdl.data.tabular.identifiers import _warn_of_identifiers_in_array
 from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.tabular.warnings import find_suspicious_columns, warn_of_empty_features
-from sparkdl.data.text_labels import find_missing_labels
+from sparkdl.data.text_labels import find_missing_labels, is_na_missing
 from sparkdl.errors import DataError, TrainingError
 
 log = logging.getLogger(__name__)
@@ -284,6 +284,10 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
     if spec.reading.checks_labels and spec.handle_invalid == "skip":
         return tuple(markers)
+    has_gaps = stats.table is not None and any(stats.table.missing.values())
+    if markers == ["NA"] and spec.reading.cleans_tables and is_na_missing(stats.labels or (), has_gaps):
+        inform(log, 'skipping the rows whose label is "NA". If it is a class, list %r in data.text', spec.label)
+        return tuple(markers)
     if markers and (known is None or known.grows) and spec.reading.checks_labels:
         raise DataError(
             f"column {spec.label!r} must have a class in each row; got the missing-value marker "
@@ -302,6 +306,8 @@ def _check_labels_and_split(
     corrections = packing._corrections
     if can_reread and (markers := _check_missing_labels(stats, packing, known)):
         _reread(corrections, missing_labels=markers)
+    if can_reread and (corrected := stats._copies.correct_split(packing, stats.rows, stats.table)):
+        _reread(corrected)
     check_grouped_split(spec, stats.split_extent)
     is_stratified = (
         can_reread and spec.reading.stratifies_split and spec.random_valid_fraction and not corrections.moved

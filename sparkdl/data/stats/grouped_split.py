@@ -15,7 +15,7 @@ from sparkdl.errors import DataError
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-MAX_REREADS = 3
+MAX_REREADS = 4
 MARGIN = 1e-15  # covers the rounding of 64-bit positions to floats
 
 
@@ -47,7 +47,7 @@ def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec, correcti
     """Write shards by calling `write(spec, _corrections=...)`, and again if the labels or the split need correcting.
 
     That happens at most once for each cause: labels that are missing-value markers or numbers in an unexpected format,
-    a grouped split with an empty side, and classes or tags that are on one side only.
+    equal rows on the wrong sides, a grouped split with an empty side, and classes or tags on one side only.
     """
     for _ in range(MAX_REREADS):
         try:

@@ -152,8 +152,8 @@ def _compute_share(counts: pa.Table, is_chosen: pa.ChunkedArray) -> float:
     return chosen / max(pc.sum(counts["count"]).as_py() or 0, 1)
 
 
-def select_identifying_bytes(columns: Sequence[TableColumn], records: Array) -> Array:
-    """Return the bytes (N, B) of structured records (N,) from which row hashes are computed.
+def select_identifying_bytes(columns: Sequence[TableColumn], records: Array, ids: Sequence[str] = ()) -> Array:
+    """Return the bytes (N, B) of structured records (N,) from which row hashes are computed, without the `ids`.
 
     Companions are left out, so that they do not move rows between training and validation. A number that is missing
     takes the code of its companion instead, which tells the markers apart.
@@ -161,6 +161,8 @@ def select_identifying_bytes(columns: Sequence[TableColumn], records: Array) -> 
     parts = list[Array]()
     for i, column in enumerate(columns):
         stored = np.ascontiguousarray(records[f"f{i}"])
+        if (column.origin or column.name) in ids:
+            continue
         if not column.origin:
             parts.append(stored)
         elif isinstance(columns[find_origin(columns, i)].kind, Number):

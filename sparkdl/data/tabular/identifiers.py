@@ -17,6 +17,8 @@ from sparkdl.data.tabular.kinds.categories import Category
 log = logging.getLogger(__name__)
 
 IDENTIFIER_NAME = re.compile(r"((^|[_ .-])(?i:id)|[a-z]I[dD])$")  # id, shop_id, shopId, ShopID; not paid or GRID
+ROW_NAME = re.compile(r"(?i)(row|record|serial)[_ ]?(id|no\.?|num(ber)?|index)|idx")
+MAX_REPEATS = 2  # of a row id. A model stores no category of so few rows.
 
 
 def declare_integer_categories(spec: DataSpec, schema: pa.Schema) -> DataSpec:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 
 import numpy as np
@@ -13,14 +12,12 @@ from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.source.base import Source
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.fitting.guesses.misread import may_be_misread
 from sparkdl.fitting.guesses.profile import ColumnProfile
 
-ROW_NAME = re.compile(r"(?i)(row|record|serial)[_ ]?(id|no\.?|num(ber)?|index)|idx")
 MIN_NAMED_ROWS, MIN_ROWS = 20, 100  # in fewer rows, the values may differ by chance
-MAX_REPEATS = 2  # a model stores no category of so few rows
 COUNTED_VALUES = 1000
 
 

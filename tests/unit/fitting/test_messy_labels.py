@@ -114,7 +114,7 @@ def test_class_names_with_separators_are_no_tag_lists(labels):
     assert not look_like_tag_lists(labels)
 
 
-@pytest.mark.parametrize("marker", ["?", " ", "NA", "nan", "#N/A"])
+@pytest.mark.parametrize("marker", ["?", " ", "N/A", "nan", "#N/A"])
 @pytest.mark.quick_sample
 def test_missing_markers_among_classes_are_skipped_or_refused(marker):
     rows = make_table(["yes", "no", marker] * 4)
@@ -446,6 +446,24 @@ def test_a_label_may_have_more_digits_than_decimal_arithmetic_keeps():
     amounts = pa.array([Decimal(i * 10**30) for i in range(1, 121)], pa.decimal128(38, 2))
     model = sparkdl.fit(pa.table({"x": range(120), "y": amounts}), "mlp", label="y", epochs=1)
     assert not model.data.classes
+
+
+@pytest.mark.parametrize(
+    ("names", "has_gaps", "count"),
+    [
+        ("yes no", False, 2),
+        ("Adelie Gentoo", True, 2),
+        ("EU AS Other Unknown", False, 5),
+        ("Europe Asia", True, None),
+        ("Adelie Gentoo", False, None),
+    ],
+)
+def test_na_is_missing_or_a_class_where_the_data_shows_it(names, has_gaps, count):
+    labels = [*names.split(), "NA"] * 20
+    rows = make_table(labels, kind=["a", "NA" if has_gaps else "b"] * (len(labels) // 2))
+    with nullcontext() if count else pytest.raises(DataError, match="missing-value marker"):
+        model = sparkdl.fit(rows, "mlp", label="y", epochs=1)
+        assert (len(model.classes), model.data.train_rows + model.data.valid_rows) == (count, 20 * count)
 
 
 def test_further_training_refuses_a_missing_label_as_a_new_class():

@@ -110,6 +110,31 @@ def test_copies_of_varied_rows_stay_on_one_side(write: Any, levels: int) -> None
     assert (info.valid_rows == 50) == (levels == 2)  # in proportion, one of four copies validates
 
 
+@pytest.mark.parametrize("levels", [2, 1000])
+@pytest.mark.parametrize("row_id", ["row_id", "idx", "name", None])
+def test_copies_stay_together_in_arrays_and_beside_a_listed_id(row_id: str | None, levels: int) -> None:
+    x = np.tile(np.random.default_rng(0).integers(0, levels, (50, 3)), (4, 1))
+    y = np.arange(200) % 50
+    options: Any = {"epochs": 1, "workers": 1, "spec": {"valid_fraction": 0.25, "task": "regression"}}
+    if row_id is None:
+        info = fit((x, y), "mlp", **options).data
+    else:
+        ids = [f"row {i}" for i in range(200)] if row_id == "name" else np.arange(200)
+        rows = pa.table({"a": x[:, 0], "b": x[:, 1], "c": x[:, 2], row_id: ids, "y": y})
+        info = fit(rows, "mlp", label="y", features=rows.column_names[:-1], **options).data
+    assert info.target_scale is not None
+    is_whole = info.train_rows % 4 == 0 and round(info.target_scale[0][0] * info.train_rows) % 4 == 0
+    assert (is_whole and info.valid_rows != 50) == (levels == 1000)
+
+
+def test_the_first_rows_do_not_decide_the_split() -> None:
+    x = np.vstack([np.zeros((3000, 3)), np.tile(np.random.default_rng(0).integers(0, 1000, (3000, 3)), (3, 1))])
+    rows = pa.table({"a": x[:, 0], "b": x[:, 1], "c": x[:, 2], "y": x[:, 0] % 2})
+    options: Any = {"label": "y", "effort": "fast", "workers": 1, "training": {"epochs": 1, "steps_per_epoch": 1}}
+    first, second = (fit(each, **options).data for each in (rows, rows[::-1]))
+    assert first.checksum == second.checksum
+
+
 def test_duplicates_are_numbered_consecutively() -> None:
     rng, seen, counted = np.random.default_rng(0), OccurrenceCounter(), Counter[int]()
     for size in (0, 1, 500, 3, 4000, 20, 20, 0, 900):
