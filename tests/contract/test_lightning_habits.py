@@ -1,8 +1,9 @@
-"""Random combinations of a LightningModule's habits give the weights that Lightning's Trainer gives."""
+"""Random combinations of a LightningModule's habits train as in Lightning, and score as in PyTorch and ONNX Runtime."""
 
 from __future__ import annotations
 
 import copy
+import functools
 import math
 import random
 import warnings
@@ -15,6 +16,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.torch.optimizers import RULES
 
 torch = pytest.importorskip("torch")
+onnxruntime = pytest.importorskip("onnxruntime")
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     L = pytest.importorskip("lightning")
@@ -22,13 +24,14 @@ with warnings.catch_warnings():
 lrs = torch.optim.lr_scheduler
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-DRAWS = 16
+DRAWS = 18
 MAX_REFUSED_SHARE = 0.15
 EPOCHS = 5
 # All rows are equal, so that Lightning needs no knowledge of the shuffling. The batches have 4, 4 and 2 rows.
 X = torch.tensor([[0.5, -1.5]] * 10, dtype=torch.float64)
 Y = torch.full((10,), 2.0, dtype=torch.float64)
 ROWS = pd.DataFrame({"x": X.tolist(), "y": Y.tolist()})
+SCORED = torch.linspace(-2, 3, 10, dtype=torch.float64).reshape(5, 2)
 
 OPTIMIZERS = {
     "SGD": [{"momentum": 0.8}, {"momentum": 0.5, "nesterov": True}],
@@ -57,7 +60,9 @@ SCHEDULERS = {
     "chain": lambda m, o: lrs.ChainedScheduler([lrs.LinearLR(o, 0.1, 1, 2), lrs.ExponentialLR(o, 0.7)]),
     "global_step": lambda m, o: lrs.LambdaLR(o, lambda _: min(1, m.global_step / 7)),
     "current_epoch": lambda m, o: lrs.LambdaLR(o, lambda _: 0.5**m.current_epoch),
-    "plateau": lambda m, o: lrs.ReduceLROnPlateau(o, factor=0.5, patience=0, threshold=0.9),
+    "plateau": lambda m, o: lrs.ReduceLROnPlateau(o, factor=0.5, patience=1, threshold=0.9),
+    "plateau with limits": lambda m, o: lrs.ReduceLROnPlateau(o, "min", 0.5, 0, 20, "abs", cooldown=1, min_lr=0.004),
+    "plateau of a maximum": lambda m, o: lrs.ReduceLROnPlateau(o, "max", 0.5, 0, 20, eps=0.004),
 }
 FACTORS = {
     "constant": lambda m, index: 0.1,
@@ -67,16 +72,17 @@ FACTORS = {
     "by batch": lambda m, index: 1 / (1 + index),
 }
 HABITS = {
-    "optimizer": list(OPTIMIZERS),
+    "optimizer": [(name, options) for name, variants in OPTIMIZERS.items() for options in variants],
     "scheduler": list(SCHEDULERS),
     "factor": list(FACTORS),
-    "variant": [0, 1],
     "interval": ["step", "epoch"],
     "frequency": [1, 1, 2],
     "reduction": ["mean", "sum"],
     "first_penalized_epoch": [0, 0, 2],
     "hook": [None, "on_before_batch_transfer", "on_after_batch_transfer"],
+    "anneals_forward": [False, False, True],
     "warms_up": [False, False, True],
+    "is_exported": [False, False, True],
 }
 
 
@@ -88,12 +94,13 @@ class Regressor(L.LightningModule):
         self.head = torch.nn.Linear(3, 1)
 
     def forward(self, x):
-        return self.head(self.body(x).tanh()).squeeze(1)
+        scale = 1 + self.current_epoch / 4 if self.habits["anneals_forward"] else 1
+        return self.head((scale * self.body(x)).tanh()).squeeze(1)
 
     def training_step(self, batch, batch_idx):
         x, y = batch
         loss = torch.nn.functional.mse_loss(self(x), y, reduction=self.habits["reduction"])
-        if self.habits["scheduler"] == "plateau":
+        if "plateau" in self.habits["scheduler"]:
             return loss
         if self.current_epoch >= self.habits["first_penalized_epoch"]:
             loss = loss + FACTORS[self.habits["factor"]](self, batch_idx) * self.head.weight.square().sum()
@@ -105,11 +112,11 @@ class Regressor(L.LightningModule):
     def configure_optimizers(self):
         habits = self.habits
         groups = [{"params": self.trainer.model.body.parameters()}, {"params": self.head.parameters(), "lr": 0.02}]
-        options = OPTIMIZERS[habits["optimizer"]][habits["variant"]]
-        optimizer = getattr(torch.optim, habits["optimizer"])(groups, lr=0.01, weight_decay=0.1, **options)
+        name, options = habits["optimizer"]
+        optimizer = getattr(torch.optim, name)(groups, lr=0.01, weight_decay=0.1, **options)
         if habits["scheduler"] == "none":
             return optimizer
-        is_plateau = habits["scheduler"] == "plateau"
+        is_plateau = "plateau" in habits["scheduler"]
         timing = {"monitor": "score"} if is_plateau else {key: habits[key] for key in ("interval", "frequency")}
         return [optimizer], [{"scheduler": SCHEDULERS[habits["scheduler"]](self, optimizer), **timing}]
 
@@ -134,37 +141,55 @@ def draw_habits():
 
 def build_module(habits):
     members = {habits["hook"]: shift_features} if habits["hook"] else {}
-    members |= {"optimizer_step": warm_up} if habits["warms_up"] and habits["scheduler"] != "plateau" else {}
+    members |= {"optimizer_step": warm_up} if habits["warms_up"] and "plateau" not in habits["scheduler"] else {}
     torch.manual_seed(0)
     return type("Regressor", (Regressor,), members)(habits).double()
 
 
-def train_and_predict_with_lightning(module, validates):
+def train_with_lightning(module, validates):
     off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     batches = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(X, Y), 4)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         trainer = L.Trainer(max_epochs=EPOCHS, accelerator="cpu", num_sanity_val_steps=0, **off)
         trainer.fit(module, batches, batches if validates else None)
-    return module(shift_features(module, [X], 0)[0] if module.habits["hook"] else X).detach()
+    return trainer
 
 
-def test_each_draw_trains_as_in_lightning_or_is_refused():
+def score_onnx_export(module, x, path):
+    """Return the scores of PyTorch's export of a module, in ONNX Runtime and in sparkdl."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        torch.onnx.export(module, (x,), path, input_names=["x"], dynamic_axes={"x": {0: "rows"}}, dynamo=False)
+    (expected,) = onnxruntime.InferenceSession(path).run(None, {"x": x.numpy()})
+    return expected, sparkdl.from_pretrained(path).predict(pd.DataFrame({"x": x.tolist()}))
+
+
+def check_draw(habits, folder):
+    """Compare the weights and the scores. Raise ConfigError if the fit is refused."""
+    module = build_module(habits)
+    reference = copy.deepcopy(module)
+    validates = "plateau" in habits["scheduler"]
+    options = {"epochs": EPOCHS, "batch_size": 4, "workers": 1, "training": {"dashboard": False}}
+    spec = sparkdl.DataSpec(["x"], "y", task="regression")
+    model = sparkdl.fit(ROWS, module, spec, valid=ROWS if validates else None, **options)
+    _trainer = train_with_lightning(reference, validates)  # forward reads its counters
+    compare = functools.partial(torch.testing.assert_close, rtol=0, msg=lambda text: f"{habits}: {text}")
+    compare(dict(model.state_dict()), dict(reference.state_dict()), atol=1e-6)
+
+    x = shift_features(reference, [SCORED], 0)[0] if habits["hook"] else SCORED
+    predictions = model.predict(pd.DataFrame({"x": SCORED.tolist()}))
+    exported = score_onnx_export(reference, x, str(folder / "model.onnx")) if habits["is_exported"] else ()
+    for scores in (predictions, *exported):
+        compare(torch.tensor(scores).ravel().double(), reference(x).detach(), atol=1e-5)
+
+
+def test_each_draw_trains_and_scores_alike_or_is_refused(tmp_path):
     assert OPTIMIZERS.keys() == RULES.keys()
     refused = []
     for habits in draw_habits():
-        module = build_module(habits)
-        reference = copy.deepcopy(module)
-        validates = habits["scheduler"] == "plateau"
-        options = {"epochs": EPOCHS, "batch_size": 4, "workers": 1, "training": {"dashboard": False}}
-        spec = sparkdl.DataSpec(["x"], "y", task="regression")
         try:
-            model = sparkdl.fit(ROWS, module, spec, valid=ROWS if validates else None, **options)
+            check_draw(habits, tmp_path)
         except ConfigError as error:
             refused.append((habits, str(error)))
-            continue
-        predictions = train_and_predict_with_lightning(reference, validates)
-        actual = dict(model.state_dict()), torch.tensor(model.predict(ROWS)).ravel().double()
-        expected = dict(reference.state_dict()), predictions
-        torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6, msg=lambda text, h=habits: f"{h}: {text}")
     assert len(refused) <= MAX_REFUSED_SHARE * DRAWS, refused
