@@ -48,6 +48,7 @@ from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_fr
 from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError, reraise_as
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
+from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
@@ -201,7 +202,8 @@ class TrainedModel:
             >>> model.predict_labels([[1.0], [-1.0]]).tolist()
             ['right', 'left']
         """
-        if self.data.spec.label_position:  # the probabilities of all positions need not fit in memory
+        # The probabilities of all positions need not fit in memory, and those of an SVM do not give its labels.
+        if self.data.spec.label_position or has_choices(self.model.loss):
             return self.scorer.predict_labels(convert_prediction_input(x, self.data))
         return self.scorer.decode_labels(self.predict(x))
 

@@ -23,6 +23,7 @@ class ImportRecord(NamedTuple):
         warning: What to report when the network is trained, or "".
         is_whole: Whether the fit received the whole `ImportedNetwork`. It then treats the columns as for a PyTorch
             module, while the `net` alone still accepts any preprocessing.
+        needs_exact_integers: Whether the file computes with inputs that float32 would round.
     """
 
     in_shape: Shape
@@ -30,6 +31,7 @@ class ImportRecord(NamedTuple):
     outputs: tuple[Shape, ...]
     warning: str
     is_whole: bool = False
+    needs_exact_integers: bool = False
 
 
 def attach_import(net: Layer, values: Mapping[str, Array], record: ImportRecord) -> Layer:

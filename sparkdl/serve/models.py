@@ -22,6 +22,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, InvalidRowError, MissingDependencyError, SparkdlError
+from sparkdl.nn.losses.graph import has_choices
 from sparkdl.serve.protocol import Query, Row
 from sparkdl.serve.rows import add_rows_with_other_fields, require_fields, score_readable_rows, to_text, unify_types
 from sparkdl.tasks.classification import expand_binary_probabilities
@@ -79,6 +80,8 @@ class LoadedModel:
         if query.params.get("named"):
             return self._score(query.rows, query.params), values
         is_plain = not self.model.classes or query.params.get("probability")
+        if has_choices(self.model.model.loss) and not is_plain:
+            return self._score(query.rows, {}), values
         return values if is_plain else self._scorer.decode_labels(values), values
 
     def select_logged(self, rows: list[Row], values: Any, extra: Sequence[str]) -> tuple[Sequence[str], list[Row], Any]:

@@ -14,6 +14,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.labels import LabelMap, drop_spellings
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.nn import Focal, Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy
+from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.base import Task
@@ -43,7 +44,7 @@ class Classification(Task):
         return loss.with_resolved_class_weights(data.classes, sizes), replace(data, target_scale=None)
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
-        return ClassDecoder(shape, classes=data.classes)
+        return ClassDecoder(shape, classes=data.classes, has_choices=has_choices(loss))
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return np.asarray(np.bincount(y, w, len(data.classes)) / w.sum())
@@ -108,11 +109,13 @@ class ClassDecoder(Decoder):
         shape: Shape of one row's prediction.
         classes: The labels in the order of the probabilities.
         has_numeric_target: Whether a single sigmoid output was trained on numbers. The prediction is then a double.
+        has_choices: Whether the outputs end in the one-hot class, which is predicted unless thresholds are set.
     """
 
     predicts_probabilities = True
 
     has_numeric_target: bool = field(default=False, kw_only=True)
+    has_choices: bool = field(default=False, kw_only=True)
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
         label = LABEL_TYPES[type(self.classes[0])]
@@ -123,7 +126,8 @@ class ClassDecoder(Decoder):
 
     def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
         probability = expand_binary_probabilities(y)
-        index = choose_classes(probability, outputs.thresholds)
+        scores = z[:, y.shape[1] :] if self.has_choices and not outputs.thresholds else probability
+        index = choose_classes(scores, outputs.thresholds)
         label = LabelMap(self.classes).decode(index)
         columns = {"prediction": index if outputs.indexed else label, "label": label}
         if outputs.probability:

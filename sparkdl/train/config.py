@@ -208,6 +208,7 @@ class FitSpec:
         teacher: Teacher model for knowledge distillation.
         has_default_optimizer: Whether the defaults chose the optimizer, so that a strategy may adapt it.
         is_divisible: Whether the threads of a worker may split its minibatch and run the parts separately.
+        scores_alone: Whether the trained network must score each row separately, because it relates rows.
         divisor: Gives the number by which the gradient sums of a step are divided.
         step_offset: Subtracted from the step count in the learning rate schedule. It is nonzero if a resumed run's
             earlier epochs had a different number of steps.
@@ -232,6 +233,7 @@ class FitSpec:
     teacher: Teacher | None = None
     has_default_optimizer: bool = field(default=False, kw_only=True)
     is_divisible: bool = field(default=True, kw_only=True)
+    scores_alone: bool = field(default=False, kw_only=True, repr=False)
     divisor: Divisor = field(default=Divisor(), kw_only=True, repr=False)
     step_offset: int = field(default=0, kw_only=True, repr=False)
     update_settings: tuple[float, int] | None = field(default=None, kw_only=True, repr=False)

@@ -29,7 +29,7 @@ from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
 from sparkdl.fitting.arguments.settings import UNNAMED
-from sparkdl.fitting.arguments.torch.splitting import stop_padding
+from sparkdl.fitting.arguments.torch.splitting import separate_rows
 from sparkdl.fitting.plan.networks import drop_input_layer
 from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import StartingPoint
@@ -270,7 +270,7 @@ class TrialFactory:
         history = History.from_json(files[HISTORY].decode())
         updates = int(history[-1]["step"])
         _, best = _find_best_epoch(history[self.monitored_metric], self.monitored_metric, self.tune.mode)
-        model = stop_padding(spec.model.without_initial_values())
+        model = separate_rows(spec.model.without_initial_values(), spec)
         info = drop_fine_tuned_encoder_weights(spec.info)
         trained = TrainedModel(model, params, info, spec.metrics.metrics, history, updates=updates, saved_epoch=best)
         return replace(trained, _module=plan.module)

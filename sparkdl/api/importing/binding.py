@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import pyarrow as pa
+
 from sparkdl._base.typing import Shape
 from sparkdl.api.importing.column_types import (
     Column,
@@ -22,8 +24,12 @@ from sparkdl.data.tabular.kinds.tensors import RawString
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.imported import ImportRecord
-from sparkdl.nn.operators.program import REFERENCE, Argument, Step
+from sparkdl.nn.operators.program import REFERENCE, Argument, Step, iter_references
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
+
+# The operators that pass integers on, and those whose results depend on their last digits.
+KEEPING = {"add", "clamp", "getitem", "index", "reshape", "round", "select", "slice", "split", "sub", "to", "unbind"}
+COUNTING = {"eq", "floor_divide", "fmod", "ne", "remainder"}
 
 
 def recognize_images(data: Any, spec: DataSpec, graph: OperatorGraph | None) -> DataSpec:
@@ -105,6 +111,31 @@ def take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:
     first = Step(graph.inputs[0].name, "permute", (REFERENCE + name, (0, 3, 1, 2)))
     changed = replace(graph.map_steps(lambda steps: (first, *steps)), inputs=[Argument(name, shape)])
     return changed.with_initial_values(vars(graph)["_initial_values"])
+
+
+def keep_integers(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph, is_needed: bool) -> DataSpec:
+    """Return a spec that rejects the integers that float32 rounds, if `is_needed` or an input needs all digits."""
+    if scales_arrays(spec) or spec.numbers or any(len(x.shape) > 1 for x in graph.inputs if graph.in_shape == x.shape):
+        return spec
+    kinds = {}
+    for column, x in zip(features, _match_columns_to_inputs(features, graph.inputs) or (), strict=False):
+        has_integers = column.element == "int64" or column.arrow_type == pa.null()
+        if has_integers and x.dtype == "float" and x.varying_axis is None and (is_needed or _needs_digits(x, graph)):
+            kinds[column.name] = Tensor(column.shape, rounds_integers=False)
+    return replace(spec, columns=kinds | dict(spec.columns))
+
+
+def _needs_digits(x: Argument, graph: OperatorGraph) -> bool:
+    """Return whether a graph takes an input's values for ids, or subtracts them from each other like timestamps."""
+    kept = {x.name}
+    for step in graph.steps:
+        count = sum(name in kept for name in iter_references(step.args))
+        is_cast = step.operator == "to" and step.args[1] in ("int32", "int64")
+        if count and (is_cast or step.operator in COUNTING or (step.operator, count) == ("sub", 2)):
+            return True
+        if count and step.operator in KEEPING:
+            kept.add(step.name)
+    return False
 
 
 def declare_inputs(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph, float_dtype: Any) -> DataSpec:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -22,7 +23,7 @@ from sparkdl.api.importing.column_types import Column, describe_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.data import DataInfo, Number, PaddedTensor
-from sparkdl.data.io.arrow import get_logical_type
+from sparkdl.data.io.arrow import get_logical_type, is_binary_type
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.source.opening import open_source
@@ -36,6 +37,7 @@ from sparkdl.nn import Layer, OperatorGraph
 from sparkdl.nn.operators.program import Argument
 
 LIST_LENGTH = 8  # the length at which lists of varying length are exported if there are no example rows
+MIN_PIXELS = 64  # of an array that may be an image
 SOURCES = {"int64": "whole", "string": "text"}
 SHAPE_REMEDY = 'Pass a few rows as example=..., or one row\'s shape, as in spec={"shape": (224, 224, 3)} for images.'
 
@@ -118,13 +120,20 @@ def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGra
     shape = tuple(graph.in_shape) or (1,)
     if spec.image != "none":
         spec = decode_like_torchvision(spec)
-        if spec.mean is None and is_omitted(spec.scale):
-            raise ConfigError(
-                'A network for images needs the scale of its pixels. Add "scale": 1 / 255 to spec for pixels from 0 to '
-                '1, as after torchvision\'s ToTensor, or "scale": 1 for pixels from 0 to 255.'
-            )
-    if spec.image != "none" or unnest(get_logical_type(features[0].arrow_type))[1] == pa.uint8():
+    element = unnest(get_logical_type(features[0].arrow_type))[1]
+    if spec.image != "none" or element == pa.uint8() or is_binary_type(element):
         spec = imply_pixel_scale(spec)
+    may_be_bytes = element == pa.null() or pa.types.is_integer(element)
+    if may_be_bytes and math.prod(features[0].shape) >= MIN_PIXELS and imply_pixel_scale(spec) is not spec:
+        raise ConfigError(
+            "mean and std describe values from 0 to 1, but the arrays may hold pixels from 0 to 255. Add "
+            '"scale": 1 / 255 to spec if they do, or else "scale": 1.'
+        )
+    if spec.image != "none" and spec.mean is None and is_omitted(spec.scale):
+        raise ConfigError(
+            'A network for images needs the scale of its pixels. Add "scale": 1 / 255 to spec for pixels from 0 to 1, '
+            'as after torchvision\'s ToTensor, or "scale": 1 for pixels from 0 to 255.'
+        )
     preprocess = Preprocess(spec.dtype, spec.scale)
     if spec.mean is not None and spec.std is not None:
         preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)

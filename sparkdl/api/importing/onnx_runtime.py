@@ -20,6 +20,7 @@ from sparkdl.nn.operators.program import Argument
 
 MAX_FILE_BYTES = 2**31 - 1  # of a protocol buffer
 ROWS = 3
+MOST_PROBABLE = {"ArgMax", "LinearClassifier", "TreeEnsembleClassifier"}  # whose label has the highest score
 
 
 def build_runtime_network(
@@ -47,7 +48,10 @@ def build_runtime_network(
     graph, ys = _probe(graph.with_arrays({FILE: np.frombuffer(proto.SerializeToString(), np.uint8)}))
     final = ""
     if labels and ys[-1].shape[1:] == (len(labels),) and len(ys) <= 2 and _are_probabilities(ys[-1]):
-        graph = replace(graph, outputs=graph.outputs[-1:])
+        operators = {node.op_type for node in proto.graph.node}
+        has_choices = len(ys) == 2 and ("SVMClassifier" in operators or operators.isdisjoint(MOST_PROBABLE))
+        choices = [Argument(outputs[0].name, (len(labels),))] * has_choices
+        graph = replace(graph, outputs=[graph.outputs[-1], *choices], labels=labels * has_choices)
         final = "softmax"
     elif labels and (len(ys) == 2 or ys[0].dtype == object) and ys[0].size == ROWS and ys[0].dtype.kind != "f":
         graph = replace(graph, outputs=[Argument(outputs[0].name, (len(labels),))], labels=labels)

@@ -55,8 +55,9 @@ def describe_outputs(
         ConfigError: If the outputs do not suit the classes.
     """
     count = len(classes)
-    shape = network.net.out_shape(info.shape)
-    if (outputs := len(network.graph.outputs)) > 1:
+    has_choices = bool(network.classes) and len(network.graph.outputs) == 2
+    shape = network.graph.outputs[0].shape if has_choices else network.net.out_shape(info.shape)
+    if (outputs := len(network.graph.outputs) - has_choices) > 1:
         if classes:
             raise ConfigError(f"classes needs one output; the network has {outputs}. {OUTPUT_REMEDY}.")
         inform(log, "the network has %d outputs, which are flattened and concatenated. %s", outputs, OUTPUT_REMEDY)
@@ -81,7 +82,7 @@ def describe_outputs(
     are_probabilities = _has_probabilities(network, axis, from_logits) and activation is None
     loss: Loss = BinaryCrossEntropy() if has_tags else SoftmaxCrossEntropy()
     if are_probabilities or is_binary:
-        loss = _build_log_loss(shape if is_binary else (count,), has_tags, are_probabilities)
+        loss = _build_log_loss(shape if is_binary else (count,), has_tags, are_probabilities, has_choices)
     if has_tags:
         spec = replace(info.spec, tags=tuple(classes), task=None, target="values")  # type: ignore[arg-type]
         return net, loss, replace(info, spec=spec, target_shape=shape)
@@ -108,7 +109,7 @@ def _has_probabilities(network: Network, axis: int, from_logits: bool | None) ->
     return is_known or from_logits is False
 
 
-def _build_log_loss(shape: Shape, has_tags: bool, are_probabilities: bool) -> GraphLoss:
+def _build_log_loss(shape: Shape, has_tags: bool, are_probabilities: bool, has_choices: bool) -> GraphLoss:
     """Build a cross-entropy loss for an imported classifier whose output has `shape`.
 
     The output is either K probabilities (K,), or a binary classifier's single score (1,) or mask channel (1, H, W).
@@ -123,10 +124,13 @@ def _build_log_loss(shape: Shape, has_tags: bool, are_probabilities: bool) -> Gr
         Step("weight", "ones_like", ("%loss", None)),
     ]
     inputs = [Argument("z", shape), Argument("y", (1,), "int64") if has_index else Argument("y", shape)]
+    inputs[1:1] = [Argument("choices", shape)] * has_choices
     return GraphLoss(
         OperatorGraph(inputs, [Argument("loss", ()), Argument("weight", ())], (), steps),
         shape if has_tags else shape[1:],
         target="values" if has_tags else "classes",
         link="identity" if are_probabilities else "sigmoid",
         from_logits=True,
+        predicted=1 if has_choices else None,
+        has_choices=has_choices,
     )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from sparkdl.api.importing.binding import take_channels_last
+from sparkdl.api.importing.binding import keep_integers, take_channels_last
 from sparkdl.api.importing.column_types import Column, scales_arrays
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
 from sparkdl.api.importing.torch_arguments import import_module
@@ -14,10 +14,17 @@ from sparkdl.data import Tensor
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import OperatorGraph
+from sparkdl.nn.operators.guards import find_changing_test
 from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.capture import UnsupportedModuleError
 from sparkdl.nn.torch.modules import copy_module
-from sparkdl.nn.torch.scoring import follow_predict_step, guess_input, prepare_module, verify_predictions
+from sparkdl.nn.torch.scoring import (
+    accepts_images,
+    follow_predict_step,
+    guess_input,
+    prepare_module,
+    verify_predictions,
+)
 
 
 def import_trained_module(
@@ -29,7 +36,15 @@ def import_trained_module(
     """
     is_alike = len(spec.features) == 1 or "input_ids" in (*spec.features, *spec.arguments)
     guess = guess_input(module) if is_alike else None
+    may_be_arrays = example is None and spec.image == "none"
     spec, features = describe_features(spec, example, dict.fromkeys(spec.features, guess) if guess else {})
+    shape = features[0].shape
+    may_be_arrays &= spec.image != "none" and shape[-1] > 1
+    if may_be_arrays and accepts_images(module, shape) and accepts_images(module, (shape[-1], *shape[:-1])):
+        raise ConfigError(
+            "Image files reach a module with their channels first, and arrays as they are; this module takes both. "
+            'Pass a few rows as example=..., or add "image": "encoded" to spec for files.'
+        )
     is_guessed = example is None and spec.shape is None and len(spec.columns) < len(features)
     try:
         try:
@@ -53,9 +68,10 @@ def import_trained_module(
             spec = replace(spec, columns=ids | dict(spec.columns))
             return import_trained_module(module, spec, example, output)
         if spec.dtype == "float32":  # the module may compute with the integers before it converts them
-            spec = replace(
-                spec, columns={c.name: Tensor(rounds_integers=False) for c, _ in guessed} | dict(spec.columns)
-            )
+            kinds = {c.name: Tensor(rounds_integers=False) for c, _ in guessed}
+            spec = replace(spec, columns=kinds | dict(spec.columns))
+    if spec.dtype == "float32":
+        spec = keep_integers(spec, features, network.graph, False)
     return network, spec, features
 
 
@@ -75,6 +91,7 @@ def _import_network(
     variables = graph.variables
     if all(v.role != "parameter" for v in variables):  # the module is frozen, but `quantized` converts only parameters
         variables = [replace(v, role="parameter") if v.name in names and not v.data else v for v in variables]
-    net = replace(graph, variables=variables, groups_by_length=graph.pads_inputs)
+    scores_alone = find_changing_test(graph.branches, False) is not None
+    net = replace(graph, variables=variables, groups_by_length=graph.pads_inputs, scores_alone=scores_alone)
     net = net.with_initial_values(vars(graph)["_initial_values"])
     return Network(net, net, sample, imported.final_activation == "sigmoid", copy_module(module, omitted=names))

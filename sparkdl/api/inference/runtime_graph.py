@@ -31,7 +31,7 @@ class RuntimeGraph(OperatorGraph):
         batch_axes: The batch axis of each input, or -1 for a scalar.
         batch_size: The number of rows that each run must have, or 0 for any.
         channels_last: Whether images (H, W, C) must be transposed for the file.
-        labels: If the output is a label, the classes by which it is one-hot encoded.
+        labels: If the last output is a label, the classes by which it is one-hot encoded.
     """
 
     checksum: int
@@ -106,7 +106,7 @@ class RuntimeGraph(OperatorGraph):
             return [np.zeros((0, *y.shape), run.dtype) for y in self.outputs]
         outputs = self.run(inputs, self.batch_size)
         if self.labels:
-            return [(outputs[0].reshape(-1, 1) == np.array(self.labels, object)).astype(run.dtype)]
+            outputs[-1] = outputs[-1].reshape(-1, 1) == np.array(self.labels, object)
         for argument, y in zip(self.outputs, outputs, strict=True):
             if argument.varying_axis is None and y.shape[1:] != argument.shape:
                 raise InvalidRowError(f"The output {argument.name!r} must have the shape {argument.shape} in each row.")

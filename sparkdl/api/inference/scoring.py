@@ -33,7 +33,7 @@ from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, 
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError, InvalidRowError
 from sparkdl.nn import GraphLoss, Model
-from sparkdl.nn.losses.graph import decode_positions
+from sparkdl.nn.losses.graph import decode_positions, has_choices
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks.classification import expand_binary_probabilities
@@ -305,15 +305,23 @@ class Scorer:
     def predict_labels(self, rows: Iterable[pa.RecordBatch] | Array) -> Array:
         """Predict class labels, and keep the probabilities of only one chunk of rows at a time."""
         if isinstance(rows, np.ndarray):
+            if has_choices(self.model.loss):
+                return self.decode_labels(self._apply_to_array_chunks(self._score_classes, rows))
             return self._apply_to_array_chunks(lambda x: self.decode_labels(self.predict_preprocessed(x)), rows)
         if not self._decoder.reads_rows:
-            return np.concatenate(list(map(self.decode_labels, self._apply_to_chunks(self.predict_preprocessed, rows))))
+            return np.concatenate(list(map(self.decode_labels, self._apply_to_chunks(self._score_classes, rows))))
         chunks = [np.empty(0, object)]
         for x, valid, batch, _ in self._preprocess_in_chunks(rows):
             chunks.append(np.full(len(valid), None))
             y = self.predict_preprocessed(x)
             chunks[-1][valid] = self._bind_decoder(batch, valid).decode_labels(y, self.outputs)
         return np.concatenate(chunks)
+
+    def _score_classes(self, x: Array) -> Array:
+        """Return the scores (N, K, ...) from which the labels follow."""
+        if has_choices(self.model.loss) and not self.outputs.thresholds:
+            return self._compute_outputs(x)[:, len(self.classes) :]
+        return self.predict_preprocessed(x)
 
     def _bind_decoder(self, rows: pa.RecordBatch, valid: Array) -> Decoder:
         if not self._decoder.reads_rows:

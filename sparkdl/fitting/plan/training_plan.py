@@ -43,7 +43,7 @@ from sparkdl.fitting.recipes.base import Choice
 from sparkdl.fitting.recipes.selection import choose_recipe, describe_network
 from sparkdl.fitting.run.finishing import Finisher
 from sparkdl.fitting.shards.dataset import Dataset
-from sparkdl.fitting.shards.sample import read_first_rows
+from sparkdl.fitting.shards.sample import measure_longest_lists, read_first_rows
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.strategies import Strategy
@@ -190,6 +190,7 @@ def plan_training(given: FitRequest, dataset: Dataset) -> FitPlan:
         plan = replace(plan, depends_on_workers=is_dependent)
     if module is None or not fit_spec.training.verify_import:
         return plan
+    module.check_slices(partial(measure_longest_lists, dataset.shards, dataset.backend))
     read_rows = partial(read_first_rows, dataset.shards, dataset.backend)
     verified = verify_and_adapt(module, fit_spec, request.settings.training, plan.workers, read_rows)
     decision = Decision(IMPORTED, {"training": verified.training})

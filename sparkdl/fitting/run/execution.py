@@ -24,7 +24,7 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import TrainingError
-from sparkdl.fitting.arguments.torch.splitting import stop_padding
+from sparkdl.fitting.arguments.torch.splitting import separate_rows
 from sparkdl.fitting.plan.balance import can_balance, has_large_batches
 from sparkdl.fitting.plan.memory import check_training_memory, is_model_divided, measure_demands
 from sparkdl.fitting.plan.precision import (
@@ -320,7 +320,7 @@ def train_on_shards(
             f"{run.params.size:,} are not. Lower the learning rates, or set training.clip_norm."
         )
     model, params = nn.unfreeze(fit_spec.model, run.params)
-    model = stop_padding(model)
+    model = separate_rows(model, fit_spec)
     metrics = fit_spec.metrics.metrics
     updates = run.step - first_step
     epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None

@@ -16,9 +16,11 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
-from sparkdl.data import DataInfo, ShardHandle
+from sparkdl.data import DataInfo, PaddedTensor, ShardHandle
 from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
+from sparkdl.data.tabular.columns import build_record_dtype
+from sparkdl.data.text.values import SIZE
 from sparkdl.nn import Model
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.layers.encoders import estimate_layer_costs
@@ -212,6 +214,22 @@ def _read_exact_sample(
         return []
     with Shard.open(getattr(handle, split)) as shard:
         return [(handle.part, shard.gather(index))]
+
+
+def measure_longest_lists(shards: Shards, backend: Backend) -> list[int]:
+    """Return the greatest length of each `PaddedTensor` column in the training rows."""
+    columns = shards.info.preprocess.columns  # type: ignore[union-attr]
+    kinds = {f"f{i}": c.kind._element for i, c in enumerate(columns) if isinstance(c.kind, PaddedTensor)}
+    read = partial(_measure_cells, build_record_dtype(columns), [*kinds])
+    sizes = backend.tree_aggregate(shards, read, np.maximum, 1, AdaptiveTimeout(TIMEOUT_S))
+    widths = [np.dtype(kind.stored_dtype).itemsize * math.prod(kind.shape) for kind in kinds.values()]
+    return [int(n) for n in sizes // widths]
+
+
+def _measure_cells(record: np.dtype[np.void], fields: Sequence[str], handle: ShardHandle) -> Array:
+    with Shard.open(handle.train) as shard:
+        x = shard._gather(np.arange(shard.rows), without=("v",)).x
+    return np.array([x.view(record)[field][:, SIZE].max() if len(x) else 0 for field in fields], np.int64)
 
 
 def _choose_stride(counts: Sequence[int], most_rows: float) -> int:

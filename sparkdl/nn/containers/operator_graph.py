@@ -67,6 +67,7 @@ class OperatorGraph(Layer):
         branches: For a mode in which the source model tests sizes, the conditions and any other steps. The first branch
             of a mode holds the conditions of its own steps.
         groups_by_length: Whether a prediction runs the rows of each length separately, so that no list is padded.
+        scores_alone: Whether a prediction runs each row separately, because the network relates rows.
         output_dtype: The type of the outputs, if it is not that of the parameters. "float64" keeps integers exact.
     """
 
@@ -78,6 +79,7 @@ class OperatorGraph(Layer):
     cost: Sequence[int] = field(default=(0, 0, 0), kw_only=True)
     branches: Sequence[Branch] = field(default=(), kw_only=True)
     groups_by_length: bool = field(default=False, kw_only=True)
+    scores_alone: bool = field(default=False, kw_only=True)
     output_dtype: str = field(default="", kw_only=True)
 
     is_imported = True
@@ -271,12 +273,17 @@ class OperatorGraph(Layer):
         dtype = next(iter(p.values())).dtype if p else np.dtype(np.float64 if is_double else np.float32)
         self.out_shape(x.shape[1:])
         trace = TracedPass()
-        if self.groups_by_length and not (ctx.train or ctx.keep) and len(groups := group_rows(x)) > 1:
+        if not (ctx.train or ctx.keep) and len(groups := self._group_rows(x)) > 1:
             z = concatenate_padded([self.forward(p, x[rows], ctx)[0] for rows in groups])
             return z[np.argsort(np.concatenate(groups))], trace
         inputs = split_inputs(self.inputs, trace.trace_input(x) if ctx.keep else x)
         ys = self._compute_outputs(p, inputs, Run(ctx, dtype), trace)
         return trace.finish(join_outputs(self.outputs, ys)), trace
+
+    def _group_rows(self, x: Array) -> list[list[int]]:
+        if self.scores_alone:
+            return [[i] for i in range(len(x))]
+        return group_rows(x) if self.groups_by_length else []
 
     def _compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: TracedPass) -> list[Any]:
         """Run the steps on separate inputs, and record the new buffers in `trace`."""

@@ -51,6 +51,7 @@ class GraphLoss(Loss):
         predicted: Number of leading outputs that are predictions, if the others serve only the loss.
         class_names: The names of the classes, if there is one class per position.
         is_sum: Whether a step follows the gradient of the sum over its minibatch. The reported loss is still a mean.
+        has_choices: Whether K probabilities are followed by the one-hot class, which need not be the most probable.
     """
 
     graph: Layer
@@ -64,6 +65,7 @@ class GraphLoss(Loss):
     predicted: int | None = field(default=None, kw_only=True)
     class_names: tuple[str, ...] = field(default=(), kw_only=True)
     is_sum: bool = field(default=False, kw_only=True)
+    has_choices: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -153,6 +155,11 @@ class GraphLoss(Loss):
         first = int(any(y.varying_axis is not None for y in outputs))
         if math.prod(out_shape[first:]) != math.prod((shape := infer_joined_shape(outputs))[first:]):
             raise InvalidValueError(f"GraphLoss takes outputs of shape {shape}; got {out_shape}.")
+
+
+def has_choices(loss: Loss) -> bool:
+    """Return whether the network chooses each row's class itself, as an SVM does."""
+    return isinstance(loss, GraphLoss) and loss.has_choices
 
 
 def decode_positions(y: Array, class_names: tuple[str, ...]) -> Array:

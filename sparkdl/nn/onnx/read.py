@@ -30,6 +30,7 @@ from sparkdl.nn.onnx.convert_pooling import POOLING_CONVERTERS
 from sparkdl.nn.onnx.convert_recurrent import RECURRENT, find_function_converter
 from sparkdl.nn.onnx.convert_resize import RESIZE_CONVERTERS
 from sparkdl.nn.onnx.convert_shape import SHAPE_CONVERTERS
+from sparkdl.nn.onnx.editing import is_exact_in_float32, list_elements
 from sparkdl.nn.onnx.network import NodeOutput
 from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphImportContext
@@ -244,7 +245,9 @@ def _assemble_network(source: LoadedGraph, reader: GraphImportContext, ys: Seque
         view[...] = weights[name]
     warning = describe_lost_training_behavior(source, nodes, [weights[s.name] for s in layout.segments])
     inputs = tuple(i.shape for i in reader.inputs) or (x.shape,)
-    record = ImportRecord(x.shape, inputs, tuple(y.shape for y in ys), warning)
+    elements = list_elements(source.graph.input)
+    is_wide = any(elements[name] in ("int64", "double") for name in source.inputs) and not is_exact_in_float32(source)
+    record = ImportRecord(x.shape, inputs, tuple(y.shape for y in ys), warning, needs_exact_integers=is_wide)
     network = attach_import(network, layout.view_by_name(vec.copy()), record)
     return ImportedNetwork(network, x.shape, vec)
 

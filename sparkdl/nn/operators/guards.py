@@ -12,6 +12,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.operators.program import Argument, Step
 
 ROWS = "N"
+SCORED_SIZES = (*range(2, 256), 1 << 20)  # of batches; a branch for a single row is a common habit
 # By the name of the SymPy class that PyTorch uses.
 FUNCTIONS: dict[str, Callable[..., Any]] = {
     "Add": lambda *terms: sum(terms),
@@ -107,6 +108,15 @@ def select_branch(branches: Sequence[Branch], train: bool, sizes: Mapping[str, i
         f"An imported module runs only the branches that could be exported; for a batch of {sizes[ROWS]} "
         f"rows{lengths}, it takes another. Avoid these sizes, or run the same operations for all.{failed.location}"
     )
+
+
+def find_changing_test(branches: Sequence[Branch], train: bool, sizes: Sequence[int] = SCORED_SIZES) -> Guard | None:
+    """Return a condition that may select other steps at some of these batch sizes than at the others."""
+    for guard in (guard for branch in branches if branch.train == train and branch.steps for guard in branch.guards):
+        names = guard.list_sizes()
+        if ROWS in names and (names != {ROWS} or len({guard.holds({ROWS: size}) for size in sizes}) > 1):
+            return guard
+    return None
 
 
 def iter_leaves(expression: Any) -> Iterator[Any]:

@@ -47,6 +47,11 @@ def measure_cells(argument: Argument, cells: Array) -> Array:
     return np.fromiter(map(len, cells), np.intp, len(cells)) // (8 * math.prod(argument.shape[1:]))
 
 
+def count_list_bytes(x: Array) -> list[int]:
+    """Return the size of the lists of varying length in each row of x (N, width)."""
+    return [sum(len(cell) for cell in row if isinstance(cell, bytes)) for row in x]
+
+
 def group_rows(x: Array) -> list[list[int]]:
     """Group the indices of the rows of x (N, width) by the lengths of their lists."""
     groups: dict[tuple[int, ...], list[int]] = {}

@@ -17,6 +17,7 @@ from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.operators.buffers import store_buffer
 from sparkdl.nn.operators.creation import encode_array
 from sparkdl.nn.operators.fusion import fuse_steps
+from sparkdl.nn.operators.guards import Guard
 from sparkdl.nn.operators.program import DOUBLE, Argument, Variable, iter_references, remove_unused_steps
 from sparkdl.nn.torch.branches import Point, cover_sizes
 from sparkdl.nn.torch.buffer_rules import assign_rules
@@ -27,6 +28,7 @@ from sparkdl.nn.torch.isolation import NARROW, Snapshot, isolate, start_training
 from sparkdl.nn.torch.own_loss import split_off_loss
 from sparkdl.nn.torch.programs import Program, State, convert_capture, list_own_tensors
 from sparkdl.nn.torch.python_state import describe_inactive_dropout
+from sparkdl.nn.torch.size_tests import describe_tails
 from sparkdl.nn.torch.trials import describe_growing_attributes
 
 log = logging.getLogger(__name__)
@@ -44,6 +46,7 @@ class Imported(NamedTuple):
         plain: The network without branches and buffer rules, for checkpoints that hold this form.
         other_programs: Those of the training branches that have steps of their own, in order.
         lost: What the graph cannot repeat of the module, in evaluation and in training mode.
+        tails: The results of `describe_tails` in training mode.
     """
 
     graph: OperatorGraph
@@ -54,6 +57,7 @@ class Imported(NamedTuple):
     plain: OperatorGraph
     other_programs: Sequence[Program]
     lost: tuple[Sequence[str], Sequence[str]]
+    tails: Mapping[Guard, str]
 
 
 def import_for_examples(module: Any, examples: Sequence[Any]) -> OperatorGraph:
@@ -125,8 +129,10 @@ def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype
     if inactive:
         question(log, "%s may not train as intended: %s.", title, "; ".join(dict.fromkeys(inactive)))
     lost = captures[-1].lost, [*captures[0].lost, *growing]
+    tails = dict(describe_tails(captures[0].program, captures[0].sizes.names))
     if loss is not None:
-        reject_lost_behavior(loss, lost[True])
+        sizes = {x.length_of: x.shape[x.varying_axis] for x in source.inputs if x.varying_axis is not None}
+        reject_lost_behavior(loss, [*lost[True], *(why for guard, why in tails.items() if not guard.holds(sizes))])
     values = {name: array for name, (array, _) in arrays.items()}
     first_variables = _describe_variables(source, state, {name: arrays[name] for name in first_names}, [training])
     variables = _describe_variables(source, state, arrays, [training, *coverages[0].programs])
@@ -150,7 +156,7 @@ def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype
     graph = replace(plain, inputs=inputs, variables=variables, branches=branches)
     graph, plain = (_attach_values(each, values) for each in (graph, plain))
     return Imported(
-        graph, source, (evaluation, training), own_loss, returns_predictions, plain, coverages[0].programs, lost
+        graph, source, (evaluation, training), own_loss, returns_predictions, plain, coverages[0].programs, lost, tails
     )
 
 

@@ -26,7 +26,7 @@ from sparkdl.nn.torch.exportable import EXPORTABLE_FORMS, skip_recurrence
 from sparkdl.nn.torch.isolation import Snapshot
 from sparkdl.nn.torch.python_state import PythonState
 from sparkdl.nn.torch.rewrites import simplify_torch, widen_results
-from sparkdl.nn.torch.size_tests import SizeTests, list_reached_tails, list_slice_guards
+from sparkdl.nn.torch.size_tests import SizeTests, list_slice_guards
 from sparkdl.nn.torch.sizes import Sizes
 
 BATCH_SIZE = 7
@@ -202,12 +202,6 @@ def _export(source: ModuleSource, calls_eval: bool) -> Capture:
     lost = [f"it tests a size in a way that cannot be stored, so it keeps one branch{line}" for line in tests.unknown]
     lost = [*state.describe_lost_changes(program), *lost]
     slices = list(list_slice_guards(program, sizes.names))
-    if module.training:  # scoring does not pad
-        lost += [
-            f"it slices at {start}, but lists are padded at the end, so the shorter ones in a batch lose their "
-            f"elements (cut the lists to their last {-start} elements in the data)"
-            for start in list_reached_tails(program, sizes.names)
-        ]
     guards = dict.fromkeys([*tests.guards.values(), *(guard for _, guard in slices)])
     return Capture(program, sizes, lost, trained, tuple(guards), state.stores_sizes)
 

@@ -18,8 +18,9 @@ from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.losses.pixels import PerPixel
+from sparkdl.nn.operators.packing import count_list_bytes
 from sparkdl.nn.operators.program import Argument, iter_references
-from sparkdl.nn.torch.assembly import Imported, describe_source, import_module, train_only_outputs
+from sparkdl.nn.torch.assembly import Imported, describe_source, import_module, reject_lost_behavior, train_only_outputs
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
 from sparkdl.nn.torch.capture import BATCH_SIZE, UnsupportedModuleError, make_examples
 from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate, start_training
@@ -27,7 +28,7 @@ from sparkdl.nn.torch.label_names import read_label_names, write_label_names
 from sparkdl.nn.torch.losses import to_standard_loss
 from sparkdl.nn.torch.rewrites import simplify_torch, widen_results
 from sparkdl.nn.torch.splitting import Differences, Split
-from sparkdl.nn.torch.verification import Subject, count_list_bytes, verify
+from sparkdl.nn.torch.verification import Subject, verify
 
 MAX_SUBSETS = 32  # of the inputs, for each kind of change
 MAX_EXPORTS = 4
@@ -110,6 +111,13 @@ class ImportedModule:
         """Free the weights that the network starts at, in place. It must not be initialized or verified afterwards."""
         for graph in (self.graph, self.plain_net):
             vars(graph)["_initial_values"].clear()
+
+    def check_slices(self, measure_lists: Callable[[], Sequence[int]]) -> None:
+        """Raise ConfigError if a slice would keep padding. `measure_lists` gives each list's greatest length."""
+        if tails := self._imported.tails:
+            names = [x.length_of for x in self.graph.inputs if x.varying_axis is not None]
+            sizes = dict(sorted(zip(names, measure_lists(), strict=True)))  # the greatest of a shared length is last
+            reject_lost_behavior(self.original, [why for guard, why in tails.items() if not guard.holds(sizes)])
 
     def verify(self, loss: Loss, read_rows: Callable[[int], tuple[Array, Array]], split: Split) -> None:
         """Compare the import with the module on the first rows (x, y) that `read_rows` returns, once.

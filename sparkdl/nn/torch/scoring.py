@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
 from sparkdl.nn.layer import Ctx
@@ -107,6 +107,15 @@ def _select_output(result: Any, output: str | int) -> Any:
     if output not in range(-len(named), len(named)):
         raise UnsupportedModuleError(f"output must be one of {list(named)} or its index; got {output!r}.")
     return list(named.values())[int(output)]
+
+
+def accepts_images(module: Any, shape: Shape) -> bool:
+    """Return whether a module runs on images of this shape."""
+    with isolate(module), torch.no_grad(), contextlib.suppress(Exception):  # the user's code may raise anything
+        module.eval()
+        module(torch.zeros(2, *shape).to(next(module.parameters())))
+        return True
+    return False
 
 
 def verify_predictions(imported: ImportedModule) -> Array:

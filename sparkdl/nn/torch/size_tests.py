@@ -89,10 +89,16 @@ def list_slice_guards(program: Any, names: dict[Any, str]) -> Iterator[tuple[int
                 yield bound, Guard(("StrictLessThan", _encode(size.expr, names), abs(bound)))
 
 
-def list_reached_tails(program: Any, names: dict[Any, str]) -> list[int]:
-    """List the start of each slice of several last elements, as in `x[:, -20:]`, that cuts the exported lists."""
-    starts = ((size, start) for size, bounds in _list_slices(program, names) for start in bounds[:1])
-    return [start for size, start in starts if isinstance(start, int) and -size.hint < start < -1]
+def describe_tails(program: Any, names: dict[Any, str]) -> Iterator[tuple[Guard, str]]:
+    """For each slice such as `x[:, -20:]`, yield the condition that it cuts no list, and the harm if it does."""
+    for size, bounds in _list_slices(program, names):
+        for start in (each for each in bounds[:1] if isinstance(each, int) and each < -1):
+            harm = (
+                f"it slices at {start}, but lists are padded at the end, so the shorter ones in a batch lose their "
+                f"elements (cut the lists to their last {-start} elements in the data)"
+            )
+            with contextlib.suppress(KeyError):
+                yield Guard(("LessThan", _encode(size.expr, names), -start)), harm
 
 
 def _list_slices(program: Any, names: dict[Any, str]) -> Iterator[tuple[Any, Sequence[Any]]]:

@@ -18,7 +18,7 @@ from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.operators.buffers import HIGH, read_buffer
 from sparkdl.nn.operators.guards import ROWS, measure_sizes, select_branch
-from sparkdl.nn.operators.packing import join_outputs, split_inputs, split_outputs
+from sparkdl.nn.operators.packing import count_list_bytes, join_outputs, split_inputs, split_outputs
 from sparkdl.nn.operators.program import REFERENCE, Step
 from sparkdl.nn.operators.registry import Run
 from sparkdl.nn.torch.assembly import Imported
@@ -44,11 +44,15 @@ class Differences(NamedTuple):
         outputs: That of the network's outputs.
         gradient: That of the loss's gradient with respect to equal outputs.
         buffers: That of each buffer's change, by name.
+        padding: That between a row's predictions with and without padding.
+        predictions: That between a row's predictions with and without the other rows.
     """
 
     outputs: float
     gradient: float
     buffers: dict[str, float]
+    padding: float = 0.0
+    predictions: float = 0.0
 
 
 class _EqualDraws:
@@ -93,6 +97,31 @@ def compare_with_parts(
         return Differences(0.0, 0.0, {})  # the branch does not run on so few rows
 
 
+def compare_with_other_rows(graph: OperatorGraph, p: ParamTree, x: Array) -> float:
+    """Measure how much the predictions for the first and the last row of x depend on the other rows."""
+    inputs = split_inputs(graph.inputs, x)
+    whole = _run(graph, p, inputs)[0]
+    errors = [0.0]
+    for i in (0, -1):
+        with contextlib.suppress(IndexError, ValueError):  # the module may need more rows
+            own = _run(graph, p, [part[[i, i]] for part in inputs])[0]  # a single row often takes another branch
+            errors += [measure_error(a[0], b[i]) for a, b in zip(own, whole, strict=True)]
+    return max(errors)
+
+
+def compare_with_padding(graph: OperatorGraph, p: ParamTree, x: Array) -> float:
+    """Measure how much padding changes the prediction for the shortest row of x on which the graph runs."""
+    longest = measure_sizes(graph.inputs, split_inputs(graph.inputs, x))
+    for i in np.argsort(count_list_bytes(x)) if graph.pads_inputs else ():
+        own = split_inputs(graph.inputs, x[[i, i]])
+        lengths = {name: max(n + 1, longest[name]) for name, n in measure_sizes(graph.inputs, own).items()}
+        longer = [replace(a, min_length=lengths[a.length_of]) if a.length_of else a for a in graph.inputs]
+        with contextlib.suppress(IndexError, ValueError):  # the lists may be too short or too long
+            pairs = zip(_run(graph, p, own)[0], _run(graph, p, split_inputs(longer, x[[i, i]]))[0], strict=True)
+            return max(measure_error(b[tuple(map(slice, a.shape))], a) for a, b in pairs)
+    return 0.0
+
+
 def _compare(graph: OperatorGraph, p: ParamTree, loss: Loss, batch: tuple[Array, Array], split: Split) -> Differences:
     x, y = batch
     inputs = split_inputs(graph.inputs, x)  # the parts keep the padding of the whole
@@ -123,12 +152,12 @@ def _compare(graph: OperatorGraph, p: ParamTree, loss: Loss, batch: tuple[Array,
     return Differences(max(errors), gradient, buffers)
 
 
-def _run(graph: OperatorGraph, p: ParamTree, inputs: Sequence[Array], rows: int) -> tuple[list[Array], Any]:
-    """Return the outputs, and the proposals for the buffers by path."""
+def _run(graph: OperatorGraph, p: ParamTree, inputs: Sequence[Array], rows: int = 0) -> tuple[list[Array], Any]:
+    """Return the outputs and the proposals for the buffers by path, in a step of `rows` rows or else in evaluation."""
     rng: Any = _EqualDraws()
     trace = TracedPass()
     dtype = next((value.dtype for value in p.values()), np.dtype(np.float32))
-    run = Run(Ctx(True, rng, keep=False, step_rows=rows), dtype)
+    run = Run(Ctx(rows > 0, rng, keep=False, step_rows=rows), dtype)
     return graph._compute_outputs(p, inputs, run, trace), trace.new_buffers
 
 

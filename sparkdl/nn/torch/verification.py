@@ -27,7 +27,7 @@ from sparkdl.nn.layer import Ctx
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.operators.buffers import read_buffer
-from sparkdl.nn.operators.packing import split_inputs, split_outputs
+from sparkdl.nn.operators.packing import count_list_bytes, split_inputs, split_outputs
 from sparkdl.nn.operators.program import DOUBLE, Argument, Interpreter
 from sparkdl.nn.operators.registry import Run
 from sparkdl.nn.torch.assembly import Imported, reject_lost_behavior
@@ -39,7 +39,13 @@ from sparkdl.nn.torch.isolation import isolate, start_training
 from sparkdl.nn.torch.losses import check_reduction
 from sparkdl.nn.torch.programs import list_own_tensors
 from sparkdl.nn.torch.rewrites import simplify_torch, widen_results
-from sparkdl.nn.torch.splitting import Differences, Split, compare_with_parts
+from sparkdl.nn.torch.splitting import (
+    Differences,
+    Split,
+    compare_with_other_rows,
+    compare_with_padding,
+    compare_with_parts,
+)
 
 log = logging.getLogger(__name__)
 
@@ -197,7 +203,28 @@ class _Comparison:
             self._check_rounding(*batches[-1])
             self.p |= first_buffers  # a buffer that has seen the rows, such as their maximum, may change no more
             found = compare_with_parts(self.imported, self.p, self.loss, first, self.split)
-            return found._replace(outputs=found.outputs * (found.outputs > ROUNDING_SHARE * self.tolerance))
+            padding = self._drop_rounding(compare_with_padding(self.graph, self.p, first[0]))
+            if predictions := self._drop_rounding(compare_with_other_rows(self.graph, self.p, first[0])):
+                self._check_rows_alone(first[0])
+            return found._replace(outputs=self._drop_rounding(found.outputs), padding=padding, predictions=predictions)
+
+    def _drop_rounding(self, error: float) -> float:
+        return error if error > ROUNDING_SHARE * self.tolerance else 0.0
+
+    def _check_rows_alone(self, x: Array) -> None:
+        """Raise ConfigError if all rows get the same outputs alone, unless those may only serve a custom loss."""
+        is_custom = self.function is not None or self.imported.source.call.labels
+        if is_custom and not any(step.operator == "batch_norm" and step.args[5] for step in self.graph.steps):
+            return
+        with contextlib.suppress(IndexError, ValueError):
+            first, *others = (self._evaluate(row[None]) for row in x)
+            if np.isfinite(first).all() and any(self._drop_rounding(measure_error(z, first)) for z in others):
+                return
+        raise ConfigError(
+            f"A row's prediction must not depend on its batch, but {type(self.module).__name__} needs the other rows "
+            "in evaluation mode. Give BatchNorm track_running_stats=True, and relate rows only if self.training is "
+            f"true{locate_class(self.module)}"
+        )
 
     def _start(self, seed: int, when: str) -> None:
         self.when = when
@@ -443,11 +470,6 @@ class _Comparison:
                 if not any(measure_error(ordered, other) <= self.tolerance for other in candidates):
                     return f".{where}"
         return ""
-
-
-def count_list_bytes(x: Array) -> list[int]:
-    """Return the size of the lists of varying length in each row of x (N, width)."""
-    return [sum(len(cell) for cell in row if isinstance(cell, bytes)) for row in x]
 
 
 def _describe(error: float) -> str:

@@ -25,6 +25,7 @@ from sparkdl.nn import (
     Standardized,
     TokenMean,
 )
+from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -362,6 +363,8 @@ class MetricSet:
     def _update_metric(
         self, metric: Metric, sums: Array, column: int | None, z: Array, pred: Array, y: Array, weights: Array
     ) -> None:
+        if has_choices(self.loss) and _takes_classes(metric):
+            pred = z[:, -pred.shape[1] :]
         y_pred, y_true = pred, y
         if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
             offset = self.target_mean_for_r2.reshape(pred.shape[1:])
@@ -515,3 +518,7 @@ def _unwrap_loss(loss: Loss) -> Loss:
     """Return the user's loss, without ensemble or standardization wrappers."""
     inner = getattr(loss, "loss", None)
     return _unwrap_loss(inner) if isinstance(inner, Loss) else loss
+
+
+def _takes_classes(metric: Metric) -> bool:
+    return isinstance(metric, Accuracy | PerClassMetric | ConfusionMatrix) or getattr(metric, "takes_classes", False)

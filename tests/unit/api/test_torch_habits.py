@@ -537,5 +537,8 @@ def test_a_random_module_trains_and_predicts_as_in_pytorch_or_fit_objects(seed, 
     if is_harmless or not (is_accumulated or "microbatch_size" in training):
         expected = dict(reference.float().state_dict())
         torch.testing.assert_close(dict(model.state_dict()), expected, rtol=1e-4, atol=1e-4)
+    trained = model.to_torch()
+    alone = torch.cat([trained(x[None]) for x in X]).detach()
     for rows in (1, 2, 13):
-        assert_predicts_alike(model, model.to_torch(), x=X[:rows])
+        expected = trained(X[:rows]).detach() if RISKY[0] in functions else alone[:rows]
+        np.testing.assert_allclose(model.predict(to_table({"x": X[:rows]})), expected, atol=1e-4)

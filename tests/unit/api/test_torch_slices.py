@@ -42,3 +42,9 @@ def test_a_slice_that_would_keep_only_padding_is_refused():
     rows = pd.DataFrame({"history": [[1] * 3, [2] * 30] * 4, "y": [0, 1] * 4})
     with pytest.raises(sparkdl.errors.ConfigError, match="slices at -20"):
         sparkdl.fit(rows, Recent(slice(-20, None), False), sparkdl.DataSpec("history", "y"), workers=1)
+
+
+def test_a_long_list_after_the_first_rows_is_refused_too():
+    rows = pd.DataFrame({"history": [[1] * 3, [2] * 5] * 600 + [[3] * 21], "y": [0, 1] * 600 + [0]})
+    with pytest.raises(sparkdl.errors.ConfigError, match="slices at -20"):
+        sparkdl.fit(rows, Recent(slice(-20, None), False), sparkdl.DataSpec("history", "y"), workers=1)

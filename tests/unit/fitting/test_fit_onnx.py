@@ -98,3 +98,20 @@ def test_a_model_with_tied_weights_is_exported_quantized_and_embedded(freeze: li
     assert model.embed(df).shape == (16, 4)
     with pytest.raises(ConfigError, match="state_dict"):
         model.state_dict()
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_integers_that_the_file_computes_with_are_not_rounded(dtype: str) -> None:
+    f = Foreign((2,))
+    gap = f.add("Cast", f.add("Sub", "end", "start"), to=TensorProto.FLOAT)
+    model = f.build(f.add("Mul", f.add("MatMul", "in", f.weight(2, 2)), gap))
+    model.graph.input.extend(helper.make_tensor_value_info(x, TensorProto.INT64, ["N", 1]) for x in ("start", "end"))
+    df = pd.DataFrame({"x": list(X[:, :2]), "start": 7, "end": 8, "y": list(X[:, 2:])})
+    spec = sparkdl.DataSpec(["x", "start", "end"], "y", target="values")
+    large = df.assign(start=1_700_000_001, end=1_700_000_002)
+    small = sparkdl.fit(df, from_onnx(model), spec, training={"epochs": 1, "dtype": dtype})
+    if dtype == "float64":
+        np.testing.assert_array_equal(small.predict(large), small.predict(df))
+    else:
+        with pytest.raises(sparkdl.errors.DataError, match="too large for float32"):
+            fit(large, from_onnx(model), spec)

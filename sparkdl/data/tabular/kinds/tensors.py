@@ -78,8 +78,9 @@ class Tensor(Kind):
         read = _read_vectors if is_ml_vector_type(values.type) else partial(_read_arrays, allow_nan=self.allow_nan)
         x = read(column.name, _bytes_to_lists(values), self.shape, problems)
         wrong = self._find_wrong_values(x)
-        if not self.rounds_integers and pa.types.is_integer(values.type):
-            wrong["too large for float32 (pass example=... to from_pretrained)"] = x != x.astype(np.float32)
+        if not self.rounds_integers and pa.types.is_integer(unnest(values.type)[1]):
+            remedy = 'set dtype to "float64", or pass example=... to from_pretrained'
+            wrong[f"too large for float32 ({remedy})"] = x != x.astype(np.float32)
         for reason, is_wrong in wrong.items():
             if is_wrong.any():
                 problems.add(column.name, reason, np.flatnonzero(is_wrong.any(axis=1)), x[is_wrong][0])

@@ -21,6 +21,7 @@ from sparkdl.api.importing.binding import (
     check_preprocessing,
     declare_inputs,
     describe_onnx_network,
+    keep_integers,
     list_declared_shapes,
     recognize_images,
     take_channels_last,
@@ -287,8 +288,11 @@ def _adapt_to_graph(
     is_binary = predicts_probabilities(loss) and math.prod(predictions or ()) == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
     spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
+    record = get_import_record(settings.net)
+    if (imported or record) and settings.training.dtype == "float32":
+        spec = keep_integers(spec, features, graph, record is not None and record.needs_exact_integers)
     spec = declare_inputs(spec, features, graph, settings.training.dtype)
-    net = settings.net if get_import_record(settings.net) else graph
+    net = settings.net if record else graph
     return Adapted(spec, replace(settings, net=net, loss=loss, metrics=metrics), classes, imported)
 
 

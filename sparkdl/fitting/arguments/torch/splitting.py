@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +13,7 @@ from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.nn import GraphLoss, Model, OperatorGraph
-from sparkdl.nn.operators.guards import ROWS, Guard
+from sparkdl.nn.operators.guards import find_changing_test
 from sparkdl.nn.operators.program import iter_references, remove_unused_steps
 from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
 from sparkdl.train import FitSpec
@@ -42,10 +42,14 @@ def verify_and_adapt(
         return fit_spec
     graph = module.graph
     buffers = _list_wrong_buffers(module)
-    relates_rows = bool(found.outputs or buffers or _find_changing_test(graph, range(2, rows + 1)))
+    test = find_changing_test(graph.branches, True, range(2, rows + 1))
+    relates_rows = bool(found.outputs or found.padding or buffers or test)
     if relates_rows or found.gradient > MAX_DIFFERENCE:
         training = replace(training, microbatch_size=given.microbatch_size)
-    return replace(fit_spec, training=training, is_divisible=not relates_rows)
+    scores_alone = bool(found.predictions or find_changing_test(graph.branches, False))
+    if scores_alone:
+        log.info("the module relates the rows of a batch in evaluation mode, so the model will score each row alone")
+    return replace(fit_spec, training=training, is_divisible=not relates_rows, scores_alone=scores_alone)
 
 
 def check_division(module: Any, fit_spec: FitSpec, workers: int) -> None:
@@ -65,14 +69,16 @@ def check_division(module: Any, fit_spec: FitSpec, workers: int) -> None:
         )
     if workers == 1 or training.virtual_workers is not None:
         return
-    outputs, gradient, _ = module.differences
-    test = _find_changing_test(module.graph, (rows, max(1, rows // parts), math.ceil(rows / parts)))
+    outputs, gradient, _, padding, _ = module.differences
+    test = find_changing_test(module.graph.branches, True, (rows, max(1, rows // parts), math.ceil(rows / parts)))
     if test is not None:
         problem = f"the module tests the batch size, and would see about {math.ceil(rows / parts)} of {rows} rows"
     elif outputs:
         problem = (
             f"the module relates the rows of a minibatch, and splitting changes its outputs by {100 * outputs:.3g} %"
         )
+    elif padding:
+        problem = "the module does not mask its padding, which each worker would fit to the longest of its own rows"
     elif gradient > MAX_DIFFERENCE:
         problem = f"the loss is not one mean over rows, and splitting changes its gradient by {100 * gradient:.0f} %"
     else:
@@ -80,10 +86,11 @@ def check_division(module: Any, fit_spec: FitSpec, workers: int) -> None:
     raise ConfigError(f"{workers} workers must train like one, but {problem}. {REMEDY}{test.location if test else '.'}")
 
 
-def stop_padding(model: Model) -> Model:
-    """Return the model for scoring, in which no list is padded to the length of another row."""
-    if isinstance(net := model.net, OperatorGraph) and net.pads_inputs:
-        return replace(model, net=replace(net, groups_by_length=True))
+def separate_rows(model: Model, fit_spec: FitSpec) -> Model:
+    """Return the model for scoring, in which no row's prediction depends on the lengths or values of other rows."""
+    if isinstance(net := model.net, OperatorGraph) and (net.pads_inputs or fit_spec.scores_alone):
+        net = replace(net, groups_by_length=net.pads_inputs, scores_alone=net.scores_alone or fit_spec.scores_alone)
+        return replace(model, net=net)
     return model
 
 
@@ -128,15 +135,6 @@ def depends_on_workers(graph: OperatorGraph, fit_spec: FitSpec, strategy: Strate
 def _count_parts(training: Training, workers: int, rows: int) -> int:
     shares = training.virtual_workers or workers
     return shares * math.ceil(rows / shares / (training.microbatch_size or rows))
-
-
-def _find_changing_test(graph: OperatorGraph, sizes: Sequence[int]) -> Guard | None:
-    """Return a condition that may select other training steps at some of these batch sizes than at the others."""
-    for guard in (guard for branch in graph.branches if branch.train and branch.steps for guard in branch.guards):
-        names = guard.list_sizes()
-        if ROWS in names and (names != {ROWS} or len({guard.holds({ROWS: size}) for size in sizes}) > 1):
-            return guard
-    return None
 
 
 def _list_wrong_buffers(module: Any) -> list[str]:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import sparkdl
@@ -168,3 +169,21 @@ def test_an_estimator_keeps_the_weights_of_imported_layers(tmp_path):
     net = make_param_converter("network")(from_onnx(path).net)
     params = sparkdl.nn.Model(net, sparkdl.nn.MSE(), (7,)).init(np.random.default_rng(0))
     np.testing.assert_array_equal(params, X.ravel())
+
+
+def test_an_svm_keeps_its_own_label_beside_its_probabilities(tmp_path):
+    svm = {"classlabels_strings": ["no", "yes"], "kernel_type": "LINEAR", "kernel_params": [1.0, 0.0, 1.0], **ML}
+    svm |= {"support_vectors": [1.0, -1.0], "vectors_per_class": [1, 1], "coefficients": [0.5, -0.5], "rho": [0.0]}
+    nodes = [node("SVMClassifier", ["x"], ["label", "p"], prob_a=[-1.0], prob_b=[1.0], **svm)]
+    path = save(tmp_path, nodes, {"x": (FLOAT, ["n", 1])}, {"label": (STRING, ["n"]), "p": (FLOAT, ["n", 2])})
+    x = np.float32([[-2], [0.5], [3]])
+    labels, p = onnxruntime.InferenceSession(path).run(None, {"x": x})
+    assert labels.tolist() != [["no", "yes"][i] for i in p.argmax(1)]
+    sparkdl.from_pretrained(path).save(tmp_path / "saved")
+    model = sparkdl.load(tmp_path / "saved")
+    rows = pd.DataFrame({"x": x[:, 0], "label": labels})
+    np.testing.assert_allclose(model.predict(rows), p, atol=1e-6)
+    assert model.predict_labels(rows).tolist() == model.predict_labels(x).tolist() == labels.tolist()
+    assert model.scorer.score(pa.record_batch({"x": x[:, 0]})).field("prediction").to_pylist() == labels.tolist()
+    assert load_version("1", model).predict(Query([{"x": 0.5}], {})).tolist() == [labels[1]]
+    assert model.evaluate(rows, workers=1)["accuracy"] == 1
