@@ -16,7 +16,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
-from sparkdl.data import DataInfo, PaddedTensor, ShardHandle
+from sparkdl.data import DataInfo, PaddedTensor, ShardHandle, Tensor
 from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
 from sparkdl.data.tabular.columns import build_record_dtype
@@ -219,16 +219,18 @@ def _read_exact_sample(
 def measure_longest_lists(shards: Shards, backend: Backend) -> list[int]:
     """Return the greatest length of each `PaddedTensor` column in the training rows."""
     columns = shards.info.preprocess.columns  # type: ignore[union-attr]
-    kinds = {f"f{i}": c.kind._element for i, c in enumerate(columns) if isinstance(c.kind, PaddedTensor)}
+    kinds = {f"f{i}": c.kind for i, c in enumerate(columns) if isinstance(c.kind, PaddedTensor)}
     read = partial(_measure_cells, build_record_dtype(columns), [*kinds])
     sizes = backend.tree_aggregate(shards, read, np.maximum, 1, AdaptiveTimeout(TIMEOUT_S))
-    widths = [np.dtype(kind.stored_dtype).itemsize * math.prod(kind.shape) for kind in kinds.values()]
+    widths = [
+        np.dtype(Tensor(dtype=kind.dtype).stored_dtype).itemsize * math.prod(kind.shape) for kind in kinds.values()
+    ]
     return [int(n) for n in sizes // widths]
 
 
 def _measure_cells(record: np.dtype[np.void], fields: Sequence[str], handle: ShardHandle) -> Array:
     with Shard.open(handle.train) as shard:
-        x = shard._gather(np.arange(shard.rows), without=("v",)).x
+        x = _gather_records(shard, np.arange(shard.rows)).x
     return np.array([x.view(record)[field][:, SIZE].max() if len(x) else 0 for field in fields], np.int64)
 
 
@@ -245,9 +247,14 @@ def _read_shard(requests: Sequence[_Request], handle: ShardHandle) -> list[_Part
             unused = () if request.is_scored else ("x", "v")
             labels = shard._gather(index, without=unused) if len(index) else None
             index = _select_rows(shard, offset, request.feature_stride)
-            features = shard._gather(index, without=("v",)) if len(index) else None
+            features = _gather_records(shard, index) if len(index) else None
         parts.append(_Part(request.split, handle.part, labels, features))
     return parts
+
+
+def _gather_records(shard: Shard, index: Array) -> RawRowArrays:
+    """Copy rows without their bytes of varying length."""
+    return shard._gather(index, without=("v",))
 
 
 def _select_rows(shard: Shard, offset: int, stride: int) -> Array:
