@@ -323,19 +323,15 @@ class OperatorGraph(Layer):
     def _shares_statistics(self, branch: int | None) -> bool:
         return any(step.operator == "batch_norm" and step.args[5] for step in self._list_training_steps(branch))
 
-    def list_idle_parameters(self, sizes: Collection[int], outputs: Sequence[int] | None = None) -> list[str]:
-        """List the parameters that get no gradient in any training branch that a batch of one of these sizes takes.
-
-        `outputs` holds the positions of the outputs that the loss differentiates. The default is all of them.
-        """
-        results = [y.name for i, y in enumerate(self.outputs) if outputs is None or i in outputs]
-        branches = {i: branch.guards for i, branch in enumerate(self.branches) if branch.train}
+    def list_idle_parameters(self, sizes: Collection[int]) -> list[str]:
+        """List the parameters that get no gradient in any training branch that a batch of one of these sizes takes."""
         used = set[str]()
-        for i in branches or [None]:
-            tests = [] if i is None else [guard for guard in branches[i] if guard.list_sizes() == {guards.ROWS}]
-            if any(all(test.holds({guards.ROWS: size}) for test in tests) for size in sizes):
+        for i, branch in enumerate(self.branches):
+            tests = [guard for guard in branch.guards if guard.list_sizes() == {guards.ROWS}]
+            if branch.train and any(all(test.holds({guards.ROWS: size}) for test in tests) for size in sizes):
                 steps = [step for step in self._list_training_steps(i) if step.operator != "detach"]
-                used.update(name for step in remove_unused_steps(steps, results) for name in iter_references(step.args))
+                reaching = remove_unused_steps(steps, [y.name for y in self.outputs])
+                used.update(name for step in reaching for name in iter_references(step.args))
         trained = [v.name for v in self.variables if v.role == "parameter"]
         return [] if used.isdisjoint(trained) else [name for name in trained if name not in used]
 

@@ -12,7 +12,7 @@ from typing import Any
 from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.nn import GraphLoss, Model, OperatorGraph
+from sparkdl.nn import Model, OperatorGraph
 from sparkdl.nn.operators.guards import find_changing_test
 from sparkdl.nn.operators.program import iter_references, remove_unused_steps
 from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
@@ -110,15 +110,13 @@ def check_buffer_rules(graph: OperatorGraph, strategy: Strategy, workers: int) -
 
 
 def list_idle_parameters(graph: OperatorGraph, fit_spec: FitSpec, workers: int) -> list[str]:
-    """List patterns of the parameters that never get a gradient in the fit. PyTorch would not even decay them."""
+    """List patterns of the parameters in branches that the fit never takes. PyTorch would not even decay them."""
     rows = min(fit_spec.training.batch_size, fit_spec.info.train_rows)
     last = fit_spec.info.train_rows % rows or rows
     parts = _count_parts(fit_spec.training, workers, rows)
     least = 1 if fit_spec.training.microbatch_size else max(1, last // parts - 1)
     sizes = {rows, last} if parts == 1 else range(least, rows + 1)
-    loss = fit_spec.model.loss
-    outputs = loss._list_differentiated_outputs() if isinstance(loss, GraphLoss) else None
-    return list(map(glob.escape, graph.list_idle_parameters(sizes, outputs)))
+    return list(map(glob.escape, graph.list_idle_parameters(sizes)))
 
 
 def depends_on_workers(graph: OperatorGraph, fit_spec: FitSpec, strategy: Strategy, workers: int) -> bool:

@@ -85,7 +85,9 @@ class CounterTable:
             return trace
         return None
 
-    def select(self, run: Callable[[Counters, dict[Slot, Any]], Any], dtype: Any, at: Counters | None = None) -> Any:
+    def select(
+        self, run: Callable[[Counters, dict[Slot, Any]], Any], dtype: Any, at: Counters | None = None
+    ) -> dict[str, Any]:
         """Run every variant, and return the results of the one that the table selects.
 
         Args:

@@ -138,7 +138,7 @@ def _list_names(module: Any, *methods: str) -> tuple[set[str], set[str]]:
     """Return the attributes that methods read and assign, including those of the user's functions that they name."""
     read = set(methods)
     assigned = set()
-    spaces = [vars(cls) for cls in type(module).__mro__]
+    spaces: list[Any] = [vars(cls) for cls in type(module).__mro__]
     seen = set[Any]()
     while pending := {f for space in spaces for name in read if (f := _find_own_function(space.get(name)))} - seen:
         seen |= pending

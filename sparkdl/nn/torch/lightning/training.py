@@ -139,7 +139,7 @@ class TrainingStep:
             raise InvalidValueError(str(self.error))
         return self._run_variants(self._form, columns, labels)
 
-    def _run_variants(self, form: Form, columns: Columns, labels: Any, at: Counters | None = None) -> Any:
+    def _run_variants(self, form: Form, columns: Columns, labels: Any, at: Counters | None = None) -> dict[str, Any]:
         if self.table is None or not self.table.columns:
             return self._run_step(form, columns, labels, {})
 
