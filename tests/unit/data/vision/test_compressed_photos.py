@@ -152,7 +152,7 @@ def test_a_classifier_is_scored_on_the_usual_center_crop(tmp_path):
     model = sparkdl.load(tmp_path / "model")
     pixels = draw_ramps(160, 160)
     center = np.asarray(Image.fromarray(pixels).resize((72, 72), Image.Resampling.BILINEAR, (10, 10, 150, 150)))
-    np.testing.assert_allclose(model.predict([encode(pixels)]), model.predict(center[None]), rtol=1e-6)
+    np.testing.assert_allclose(model.predict([encode(pixels)]), model.scorer.predict(center[None]), rtol=1e-6)
     loss = -np.log(model.predict(rows)[np.arange(12), rows["y"].to_numpy()]).mean()
     assert model.evaluate(rows)["loss"] == pytest.approx(loss, rel=1e-5)
     rows = rows[:2]
