@@ -46,6 +46,7 @@ class ReadingOptions(NamedTuple):
         applies_decoder: Whether `predict` applies the decoder of a custom task, as `transform` does.
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
         cleans_tables: Whether rows of units and totals are skipped, and codes and thousands in files are recognized.
+        crops_arrays: Whether `data.crop_fraction` also applies to arrays and ONNX inputs.
     """
 
     adapts_encodings: bool = True
@@ -78,3 +79,4 @@ class ReadingOptions(NamedTuple):
     applies_decoder: bool = True
     splits_by_prompt: bool = True
     cleans_tables: bool = True
+    crops_arrays: bool = True

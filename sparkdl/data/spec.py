@@ -244,8 +244,6 @@ class DataSpec:
     _crop_area: float | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
-    # Whether `crop_fraction` also applies to arrays and ONNX inputs. It does not in a model that was stored without it.
-    _crops_arrays: bool = field(default=True, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
     # The image options that were chosen from a sample, and yield to those of a stored model. They are not saved.
     _guessed: tuple[str, ...] = field(
         default=(), kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
@@ -685,8 +683,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         del table[name]
     lowered = {"stores_rare_values": True} if spec.min_stored_rows < MIN_STORED_ROWS else {}
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
-    cropped = {"crops_arrays": spec._crops_arrays} if spec.crop_fraction else {}
-    return {"spec": table, "omitted": omitted, "reading": reading, **lowered, **cropped}
+    return {"spec": table, "omitted": omitted, "reading": reading, **lowered}
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
@@ -700,7 +697,6 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
     if table.get("min_category_count", MIN_STORED_ROWS) < MIN_STORED_ROWS and not data.get("stores_rare_values"):
         table["min_category_count"] = OverridableDefaultInt(table["min_category_count"])  # a rule has chosen it
-    table["_crops_arrays"] = data.get("crops_arrays", not table.get("crop_fraction"))
     table["_reading"] = ReadingOptions(**data["reading"])
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
 

@@ -67,6 +67,7 @@ READING_SINCE = {
 LATER_READING = (
     "applies_decoder",
     "cleans_tables",
+    "crops_arrays",
     "groups_copies",
     "splits_by_prompt",
 )

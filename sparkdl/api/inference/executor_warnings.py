@@ -49,12 +49,12 @@ def report_unreadable_values(df: DataFrame, info: DataInfo) -> None:
     if not is_connect_session(df.sparkSession) or df.isStreaming or not isinstance(info.preprocess, TableEncoder):
         return
     strings = {name for name, kind in df.dtypes if kind == "string"}
-    columns = [c for c in info.preprocess.columns if c.name in strings and records._is_lenient(c, pa.string())]
+    columns = [c for c in info.preprocess.columns if c.name in strings and records.is_lenient(c, pa.string())]
     if columns:
         rows = df.select(*(quote_column(column.name) for column in columns)).limit(CHECKED_ROWS)
         for column, values in zip(columns, collect(rows).columns, strict=True):
             problems = InvalidRowCollector(len(values))  # which the job itself reports
-            records._read_leniently(column, values.combine_chunks(), info.spec.missing, problems)
+            records.read_leniently(column, values.combine_chunks(), info.spec.missing, problems)
 
 
 @contextmanager

@@ -104,7 +104,7 @@ def build_crop_matrices(info: DataInfo) -> list[Array]:
     As in torchvision, a PyTorch module takes arrays that are already cropped.
     """
     spec = info.spec
-    if spec.crop_fraction in (None, 1) or not spec._crops_arrays or spec.reading.crops_after_resizing:
+    if spec.crop_fraction in (None, 1) or not spec.reading.crops_arrays or spec.reading.crops_after_resizing:
         return []
     size = info.shape[0], info.shape[1]
     centers = Box.center(size, size[1] / size[0], spec.crop_fraction).locate_pixels(size, size)

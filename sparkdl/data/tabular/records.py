@@ -57,8 +57,8 @@ def columns_to_structured_array(
             origin = columns[at]
             values = pa.nulls(len(values)) if origin.source == "nothing" else values
             stored = read_companion(column, origin, values, x[f"f{at}"], missing)
-        elif _is_lenient(column, values.type):
-            stored = _read_leniently(column, values, missing, invalid_rows)
+        elif is_lenient(column, values.type):
+            stored = read_leniently(column, values, missing, invalid_rows)
         else:
             stored = column.kind.read(column, values, missing, invalid_rows)
         if isinstance(stored, EncodedCategories):
@@ -68,14 +68,14 @@ def columns_to_structured_array(
     return x, categories
 
 
-def _is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
+def is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
     """Return whether unreadable values are missing. A column of numbers lacks a needed unit in all its rows."""
     if is_text(dtype):
         return column.is_lenient or ANY_WORD in getattr(column.kind, "markers", ())
     return column.is_lenient and not getattr(column.kind, "needs_unit", False)
 
 
-def _read_leniently(
+def read_leniently(
     column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector
 ) -> Any:
     """Read the values that a kind rejects as missing, with a warning, or as invalid if they fill most rows."""

@@ -245,16 +245,16 @@ def _read_shard(requests: Sequence[_Request], handle: ShardHandle) -> list[_Part
         with Shard.open(getattr(handle, request.split)) as shard:
             index = _select_rows(shard, offset, request.label_stride)
             unused = () if request.is_scored else ("x", "v")
-            labels = shard._gather(index, without=unused) if len(index) else None
+            labels = _gather_records(shard, index, unused) if len(index) else None
             index = _select_rows(shard, offset, request.feature_stride)
             features = _gather_records(shard, index) if len(index) else None
         parts.append(_Part(request.split, handle.part, labels, features))
     return parts
 
 
-def _gather_records(shard: Shard, index: Array) -> RawRowArrays:
-    """Copy rows without their bytes of varying length."""
-    return shard._gather(index, without=("v",))
+def _gather_records(shard: Shard, index: Array, without: tuple[str, ...] = ("v",)) -> RawRowArrays:
+    """Copy rows, by default without their bytes of varying length."""
+    return shard._gather(index, without=without)
 
 
 def _select_rows(shard: Shard, offset: int, stride: int) -> Array:

@@ -212,7 +212,7 @@ def test_arrays_and_onnx_inputs_are_cropped_like_files(tmp_path):
     (exported,) = runtime.InferenceSession(tmp_path / "model.onnx").run(None, {"x": x.astype(np.float32)})
     np.testing.assert_allclose(exported, model.predict(x), atol=1e-5)
     stored = model.data.to_json()
-    del stored["crops_arrays"]
+    del stored["reading"]["crops_arrays"]
     earlier = replace(model, data=DataInfo.from_json(stored))
     np.testing.assert_allclose(earlier.predict(x), model.scorer.predict(x))
     assert np.abs(earlier.predict(x) - expected).max() > 0.01
