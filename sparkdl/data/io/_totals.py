@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 import numpy as np
@@ -55,13 +56,17 @@ def join_cells(rows: pa.Table) -> pa.ChunkedArray:
 def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
     """Return the rows with a name such as "North Total", provided that each sums the rows since the previous one."""
     ends = pc.indices_nonzero(pc.match_substring_regex(names, SUBTOTAL)).to_pylist()
+    counts = Counter(names[end].as_py() for end in ends)
     found = list[int]()
     for start, end in zip([-1, *ends], ends, strict=False):
         group = rows[start + 1 : end + 1]
         if len(group) == 1 and found:  # the total of the subtotals
             continue
-        # Without a gap, a plain "Total" is a category, as in official statistics.
-        is_category = NAME.fullmatch(names[end].as_py()) and all(column[-1].is_valid for column in group.columns)
+        # Without a gap, a plain "Total" is a category, as in official statistics. So is a recurring "Total protein".
+        name = names[end].as_py()
+        recurs = counts[name] > 1 and not re.search(r"(?i)sub|sous|zwischen|小", name)
+        has_gap = any(not column[-1].is_valid and column.null_count < len(group) for column in group.columns)
+        is_category = (recurs or NAME.fullmatch(name)) and not has_gap
         if is_category or not any(c[-1].is_valid and _ends_with_sum(c, True, 1) for c in group.columns):
             return []
         found.append(end)

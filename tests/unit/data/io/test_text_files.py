@@ -222,6 +222,9 @@ def test_a_row_of_units_is_skipped(save, row, is_units):
         ("a,x,1 b,x,2 Total,x,3 c,y,4 d,y,5 Total,y,9", "abTcdT"),
         ("a,x,1 b,x,2 Total-Recall,x,3 c,y,4 d,y,5 Total-War,y,8", "abTcdT"),
         ("a,x,1 b,x,2 c,x,4 d,,", "abcd"),
+        ("a,,1 b,,2 Total,,3 c,,4 d,,5 Total,,9 e,,1", "abTcdTe"),
+        ("a,x,1 b,x,2 Total-protein,x,3 a,y,4 b,y,5 Total-protein,y,9", "abTabT"),
+        ("a,x,1 b,x,2 Subtotal,x,3 c,y,4 d,y,5 Subtotal,y,9", "abcd"),
     ],
 )
 def test_subtotals_and_the_footnotes_of_totals_are_skipped(save, rows, kept):
