@@ -27,9 +27,9 @@ MAX_AMOUNT_CLASSES = 20  # up to this many labels such as "$9.99" or "1.5 L" are
 SEPARATORS = "|;,"  # of tags, in order of precedence
 ZEROS_AND_ONES = {"0", "1", "0.0", "1.0", "False", "True"}
 COMBINATIONS_PER_TAG = 2  # which the eight points of the compass, such as "north east", do not exceed
-_CODE = re.compile(r"(?!YES$|NO$|TRUE$|FALSE$)[A-Z]{2,5}")
 _REGION = re.compile(r"(?i)europe|asia|africa|america")
-_ANSWER = re.compile(r"(?i)yes|no|true|false|(fe)?male|[ynmft]")
+_ANSWER = re.compile(r"(?i:yes|no|true|false|(fe)?male|good|bad|high|low|pass|fail|spam|ham|[ynmft])")
+_CODE = re.compile(rf"(?!{_ANSWER.pattern}$)[A-Z]{{2,5}}")
 
 
 def find_missing_labels(labels: Collection[str], spec: DataSpec, classes: Collection[object] = ()) -> list[str]:

@@ -285,7 +285,9 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     if spec.reading.checks_labels and spec.handle_invalid == "skip":
         return tuple(markers)
     has_gaps = stats.table is not None and any(stats.table.missing.values())
-    if markers == ["NA"] and spec.reading.cleans_tables and is_na_missing(stats.labels or (), has_gaps):
+    counts = stats.labels or {}
+    may_be_class = (known is None or known.grows) and 2 * counts.get("NA", 0) > sum(counts.values())  # "no relation"
+    if markers == ["NA"] and spec.reading.cleans_tables and not may_be_class and is_na_missing(counts, has_gaps):
         inform(log, 'skipping the rows whose label is "NA". If it is a class, list %r in data.text', spec.label)
         return tuple(markers)
     if markers and (known is None or known.grows) and spec.reading.checks_labels:

@@ -452,6 +452,9 @@ def test_a_label_may_have_more_digits_than_decimal_arithmetic_keeps():
     ("names", "has_gaps", "count"),
     [
         ("yes no", False, 2),
+        ("MALE FEMALE", False, 2),
+        ("GOOD BAD", False, 2),
+        ("born_in works_for NA NA NA NA", True, None),
         ("Adelie Gentoo", True, 2),
         ("EU AS Other Unknown", False, 5),
         ("Europe Asia", True, None),
