@@ -21,7 +21,7 @@ from sparkdl.data.tabular.vocabulary import ValueCounts
 
 log = logging.getLogger(__name__)
 
-DATE_NAME = re.compile(r"(?i)(?<!up)(?<!candi)(?<!vali)(?<!man)date")
+DATE_NAME = re.compile(r"(?i)(?<!up)(?<!candi)(?<!vali)(?<!man)(?<!soli)(?<!commo)date(?!(?-i:d))")
 MIN_SHARE = 0.9  # of the rows that must match for a warning
 MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 MIN_EMPTY_ROWS = 20  # in fewer rows, a feature may be missing by chance

@@ -207,7 +207,8 @@ def test_listed_text_keeps_categories():
 @pytest.mark.parametrize("suffix", ["", ".csv"])
 def test_spreadsheet_day_numbers_are_dates(suffix, tmp_path):
     days = 45_292 + 3 * np.arange(60)  # from 1 January 2024
-    rows = add_label({"candidate_income": days, "sales_to_date": days, "OrderDate": days})
+    amounts = ("candidate_income", "sales_to_date", "CONSOLIDATED_INCOME", "liquidated_damages", "accommodates")
+    rows = add_label(dict.fromkeys((*amounts, "OrderDate"), days))
     rows.to_csv(tmp_path / "a.csv", index=False)
     model = sparkdl.fit(tmp_path / "a.csv" if suffix else rows, label="y", effort="fast", epochs=1, workers=1)
     assert model.data.spec.columns == {"OrderDate": Time(("weekday", "yearday"), format="serial")}
