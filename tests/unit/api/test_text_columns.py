@@ -250,9 +250,10 @@ def test_ensemble_of_text_models_survives_saving(name, tmp_path):
     ("net", "name", "key"), [("tabular", "frozen", "data.columns.text"), (str(GOLDEN / "bert"), None, "model")]
 )
 def test_a_fit_whose_texts_are_mostly_cut_needs_max_length(net, name, key):
-    rows = pd.DataFrame({"text": ["card", "fee", "my card " * 20, "my fee " * 20, "the " * 40], "intent": [*"ababa"]})
+    rows = pd.DataFrame({"text": ["card", "fee", "my card " * 40, "my fee " * 40, "the " * 80], "intent": [*"ababa"]})
     with pytest.raises(DataError, match=f"3 of 5 texts .* set {key}.max_length = 32"):
         fit(KINDS.get(name), rows, net)
     assert fit(KINDS.get(name), rows[:4], net).predict(rows[2:]).shape == (3, 2)
+    assert fit(KINDS.get(name), rows.assign(text="the " * 50), net).predict(rows).shape == (5, 2)
     given = (replace(KINDS[name], max_length=32), net) if name else (None, {"name": net, "max_length": 32})
     assert fit(given[0], rows, given[1]).predict(rows).shape == (5, 2)

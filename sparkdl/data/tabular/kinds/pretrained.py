@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 ALL_WORDS = 1 << 31  # more than any string holds
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
+HALVED = "the encoder reads less than half of the text in column {!r}."
 CHUNK_BYTES = 1 << 16  # text that is split or hashed at once; the temporary arrays are about 100 times larger
 
 
@@ -156,7 +157,7 @@ class Text(PretrainedKind):
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
         max_length: Number of tokens to keep. 0 means the encoder's limit, or the whole text for n-grams. A warning
-            counts the truncated rows. If they are the majority, a new fit with labels requires this argument.
+            counts the truncated rows. If most rows lose over half their text, a new fit with labels requires it.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
@@ -220,20 +221,17 @@ class Text(PretrainedKind):
             separators, _ = self.get_tokenizer().describe_pairs()
             is_cut = is_cut | ((own >= other) & (other > 2) & (own + other - 2 + separators > self._limit))
         if rows := int(np.count_nonzero(is_cut)):
-            problems.truncated[self._describe_cut(name)] += rows
-
-    def _describe_cut(self, name: str) -> str:
-        limit = f"{self._limit:,} {'tokens' if self.encoder else 'words'}"
-        return f"column {name!r} is truncated to fit the model's max_length of {limit}."
+            limit = f"{self._limit:,} {'tokens' if self.encoder else 'words'}"
+            problems.truncated[f"column {name!r} is truncated to fit the model's max_length of {limit}."] += rows
 
     def _check_cuts(self, name: str, notices: Mapping[str, int], rows: int) -> None:
-        """Raise DataError if the `notices` of `rows` rows show that an omitted `max_length` cuts most texts."""
-        if self.encoder and not self.max_length and 2 * (count := notices.get(self._describe_cut(name), 0)) > rows:
+        """Raise DataError if the `notices` of `rows` rows show that an omitted `max_length` halves most texts."""
+        if self.encoder and not self.max_length and 2 * (count := notices.get(HALVED.format(name), 0)) > rows:
             key = "model" if self.head else f"data.columns.{name}"
             raise DataError(
                 f"{self.encoder} reads only {self._limit:,} tokens, but {count:,} of {rows:,} texts in column {name!r} "
-                f"are longer. To learn from that part of each text, set {key}.max_length = {self._limit}. To read "
-                "whole texts, use n-grams or an encoder with a longer context."
+                f"are over twice as long. To learn from that part of each text, set {key}.max_length = {self._limit}. "
+                "To read whole texts, use n-grams or an encoder with a longer context."
             )
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
@@ -243,6 +241,10 @@ class Text(PretrainedKind):
         kept = (-CHARS_PER_TOKEN * limit,) if keeps_end else (0, CHARS_PER_TOKEN * limit)
         texts = pc.utf8_slice_codeunits(full, *kept).to_pylist()
         result = self._tokenize_or_embed(texts) if self.encoder else _serialize_normalized_words(texts, limit)
+        if self.encoder and not self.max_length and np.any(result.truncated):
+            halves = [texts[i][: len(texts[i]) // 2] for i in np.flatnonzero(result.truncated)]
+            if rows := int(self.get_tokenizer().tokenize(halves).truncated.sum()):
+                problems.truncated[HALVED.format(name)] += rows
         was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
         return result._replace(truncated=result.truncated | was_cut)
 
