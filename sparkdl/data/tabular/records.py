@@ -6,7 +6,6 @@ time. No fitted vocabulary or scaling is needed, so statistics can be collected 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,6 +17,7 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, record_unparsable_rows
+from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import find_origin, read_companion
@@ -26,7 +26,7 @@ from sparkdl.data.tabular.kinds.numeric import ANY_WORD
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.vocabulary import hash_categories
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 MAX_ODD_VALUES = 100  # that are read as missing even if they fill a batch, as in a small file of a large job
 
