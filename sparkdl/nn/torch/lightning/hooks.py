@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from itertools import zip_longest
 from types import CodeType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import torch
@@ -30,14 +30,27 @@ LOOP_HOOKS = re.compile(
     r"on_(fit|train|train_epoch|train_batch)_\w+|on_(before|after)_(backward|optimizer_step|zero_grad)|setup"
     r"|on_validation_(epoch_)?end|configure_(callbacks|gradient_clipping|model)|optimizer_(step|zero_grad)|backward"
 )
-# A trial of a hook ends before it calls a function of these built-in modules, or one with such a name.
-SYSTEM_MODULES = ("posix", "io", "_io", "_socket", "_posixsubprocess")
-SYSTEM_CALLS = re.compile(r"_?(open|save|dump|write|send|put|connect|export|download|sleep|exit|show|find_and_load).*")
+# A trial of a hook ends before it calls compiled code of other modules, a tool that keeps records, or a system call.
+COMPUTING = re.compile(
+    r"_?(builtins|torch|numpy|math|operator|functools|itertools|collections|abc|random|re|sys|thread|time|weakref)\b"
+)
+RECORDING = re.compile(r"(matplotlib|wandb|mlflow|optuna|ray|tqdm|threading|concurrent|multiprocessing)\b")
+SYSTEM_CALLS = re.compile(
+    r"_?(open|save|dump|write|send|put|connect|export|download|sleep|exit|show|find_and_load|tofile|start_new).*|input"
+)
 TRIAL_POSITIONS = (*range(12), 15, 20, 25, 30, 50, 100, 1000, 100_000)  # of both the epoch and the step
 
 
 class _SystemCallReached(BaseException):
     """Ends the trial of a hook. The hook's own `except Exception` does not catch it."""
+
+
+class _Code(NamedTuple):
+    """The names that some methods read and assign, and the global and class variables with the names that they read."""
+
+    read: set[str]
+    assigned: set[str]
+    values: list[Any]
 
 
 def changes_training(module: Any, hook: str) -> bool:
@@ -46,7 +59,7 @@ def changes_training(module: Any, hook: str) -> bool:
         return False
     if hook in ("backward", "optimizer_zero_grad", "configure_callbacks"):
         return True
-    read, assigned = _list_names(module, hook)
+    read, assigned, _ = _read_code(module, hook)
     in_place = (name for name in read if name.endswith("_") and not name.endswith("__"))
     if any(map(CHANGES.fullmatch, read)) or any(hasattr(space, name) for name in in_place for space in IN_PLACE):
         return True
@@ -54,7 +67,7 @@ def changes_training(module: Any, hook: str) -> bool:
         return True
     if read & {"eval", "train"} == {"eval"} or (hook != "optimizer_step" and sets_rate(module, hook)):
         return True
-    step_reads, step_assigns = _list_names(module, "training_step", "forward")
+    step_reads, step_assigns, _ = _read_code(module, "training_step", "forward")
     kinds = (int, float, torch.Tensor, *(() if "compile" in read else (torch.nn.Module,)))
     changed = (getattr(module, name, 0) for name in assigned & step_reads - step_assigns)
     if any(isinstance(x, kinds) for x in changed):
@@ -81,7 +94,8 @@ def _changes_state(module: Any, hook: str, attributes: set[str]) -> bool:
     def list_tensors() -> list[Any]:
         return [*module.parameters(), *module.buffers(), *(p.grad for p in module.parameters() if p.requires_grad)]
 
-    with isolate(module), mute_metrics(module), contextlib.redirect_stdout(None):
+    outer = _read_code(module, hook).values
+    with isolate(module, *outer), mute_metrics(module), mock.patch("builtins.print"):
         start_training(module)
         for p in module.parameters():
             p.grad = torch.full_like(p, 1000) if p.requires_grad else None  # large enough to be clipped
@@ -100,29 +114,44 @@ def _changes_state(module: Any, hook: str, attributes: set[str]) -> bool:
 
 @contextlib.contextmanager
 def _stop_at_system_calls() -> Iterator[None]:
-    """Raise _SystemCallReached before this thread touches a file, a socket or a process, such as to save weights."""
+    """Raise _SystemCallReached before this thread touches a file, a socket, a process or a global variable."""
 
     def check(frame: Any, event: str, builtin: Any) -> None:
-        name = frame.f_code.co_name if event == "call" else builtin.__name__ if event == "c_call" else ""
-        if SYSTEM_CALLS.fullmatch(name) or (event == "c_call" and builtin.__module__ in SYSTEM_MODULES):
-            raise _SystemCallReached
+        if event == "c_call":
+            owner = builtin.__module__ or type(builtin.__self__).__module__
+            if SYSTEM_CALLS.fullmatch(builtin.__name__) or not COMPUTING.match(owner):
+                raise _SystemCallReached
+        elif event == "call":
+            sets_global = dis.opmap["STORE_GLOBAL"] in frame.f_code.co_code[::2]
+            is_recording = RECORDING.match(frame.f_globals.get("__name__", ""))
+            if sets_global or is_recording or SYSTEM_CALLS.fullmatch(frame.f_code.co_name):
+                raise _SystemCallReached
 
-    previous = sys.getprofile()
-    sys.setprofile(check)
+    def renew(*_: Any) -> Any:
+        """Install `check` again. Python removes it when it raises, but an `except:` or a `finally:` still runs."""
+        if is_active:
+            sys.setprofile(check)
+        return renew
+
+    is_active = True
+    profile, trace = sys.getprofile(), sys.gettrace()
+    sys.settrace(renew)
     try:
         yield
     finally:
-        sys.setprofile(previous)
+        is_active = False
+        sys.settrace(trace)
+        sys.setprofile(profile)
 
 
 def reads_counters(module: Any, method: str) -> bool:
     """Return whether a method reads `current_epoch` or `global_step`."""
-    return not _list_names(module, method)[0].isdisjoint(("current_epoch", "global_step"))
+    return not _read_code(module, method).read.isdisjoint(("current_epoch", "global_step"))
 
 
 def sets_rate(module: Any, method: str) -> bool:
     """Return whether a method assigns a learning rate or steps a scheduler."""
-    read, assigned = _list_names(module, method)
+    read, assigned, _ = _read_code(module, method)
     steps_scheduler = "step" in read and any("sched" in name for name in read)
     return steps_scheduler or ("param_groups" in read and "[lr]" in assigned)
 
@@ -134,8 +163,8 @@ def reads_batch_index(module: Any) -> bool:
     return any(name in each.argrepr for each in _iter_instructions(function.__code__) for name in names)
 
 
-def _list_names(module: Any, *methods: str) -> tuple[set[str], set[str]]:
-    """Return the attributes that methods read and assign, including those of the user's functions that they name."""
+def _read_code(module: Any, *methods: str) -> _Code:
+    """Describe the code of methods, including that of the user's functions that they name."""
     read = set(methods)
     assigned = set()
     spaces: list[Any] = [vars(cls) for cls in type(module).__mro__]
@@ -147,13 +176,13 @@ def _list_names(module: Any, *methods: str) -> tuple[set[str], set[str]]:
             for each in _iter_instructions(function.__code__):
                 if each.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL"):
                     read.add(each.argval)
-                elif each.opname in ("STORE_ATTR", "STORE_SUBSCR"):
+                elif each.opname in ("STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"):
                     assigned.add(each.argval or f"[{key}]")
                 key = each.argval if each.opname == "LOAD_CONST" and isinstance(each.argval, str) else key
                 if each.opname == "LOAD_GLOBAL":
                     value = function.__globals__.get(each.argval)
                     spaces.append(vars(value) if inspect.ismodule(value) else {each.argval: value})
-    return read, assigned
+    return _Code(read, assigned, [space[name] for space in spaces for name in read if name in space])
 
 
 def _find_own_function(value: Any) -> Any:
