@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+COUNTER_BUFFER = "counter_table:{}"  # the name of a value that a LightningModule computes from its counters
+
 
 def is_torch_module(value: object) -> bool:
     """Return whether a value is a `torch.nn.Module`."""

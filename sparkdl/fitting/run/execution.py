@@ -24,6 +24,7 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import TrainingError
+from sparkdl.fitting.arguments.torch.lightning import count_last_epoch
 from sparkdl.fitting.arguments.torch.splitting import separate_rows
 from sparkdl.fitting.plan.balance import can_balance, has_large_batches
 from sparkdl.fitting.plan.memory import check_training_memory, is_model_divided, measure_demands
@@ -324,6 +325,8 @@ def train_on_shards(
     metrics = fit_spec.metrics.metrics
     updates = run.step - first_step
     epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None
+    if epoch == run.epoch:  # earlier weights keep the counters of their validation
+        params = count_last_epoch(model, params, fit_spec, run.epoch)
     return TrainedModel(
         model, params, fit_spec.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
     )

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._base.inputs import concatenate_padded
 from sparkdl._base.resources import available_cpus
 from sparkdl._base.typing import Array
 from sparkdl.data import ShardHandle, ShardReader
@@ -342,7 +343,8 @@ class ShardWorker:
         rows = model.loss.compared_rows or model.choose_inference_batch_size(params.dtype)
         with np.errstate(all="ignore"):
             for x, y, w in self.iter_evaluated_batches(rows):
-                metrics.update(acc, outputs(x), y, w)
+                z = concatenate_padded([outputs(row[None]) for row in x]) if self.task.scores_alone else outputs(x)
+                metrics.update(acc, z, y, w)
         return PartialResult(np.zeros(0, params.dtype), acc)
 
     def iter_evaluated_batches(self, rows: int) -> Iterator[tuple[Array, Array, Array | None]]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
@@ -446,12 +448,30 @@ def test_hook_that_changes_the_training_indirectly_is_refused(members):
     assert module.dropout.p == 0
 
 
+def store_after_any_error(module, path):
+    for _ in range(2):
+        try:  # noqa: SIM105
+            path.parent.mkdir()
+        except:  # noqa: E722
+            pass
+    torch.save(module.state_dict(), path)
+
+
+def store_in_a_thread(module, path):
+    thread = threading.Thread(target=path.write_text, args=["new"])
+    thread.start()
+    thread.join()
+
+
 @pytest.mark.parametrize(
     "write",
     [
         lambda module, path: torch.save(module.state_dict(), path),
         lambda module, path: path.write_text("new"),
         lambda module, path: path.unlink(),
+        lambda module, path: np.zeros(1).tofile(str(path)),
+        store_after_any_error,
+        store_in_a_thread,
     ],
 )
 def test_trial_of_a_hook_touches_no_file(write, tmp_path, capsys):
@@ -459,6 +479,36 @@ def test_trial_of_a_hook_touches_no_file(write, tmp_path, capsys):
     fit(derive(Regressor, on_train_epoch_end=lambda self: (print("epoch over"), write(self, path)))(), "amount")
     assert path.read_text() == "old"
     assert "epoch over" not in capsys.readouterr().out
+
+
+SEEN = []
+BEST = None
+
+
+def note_best(self):
+    global BEST
+    BEST = self.current_epoch
+
+
+def test_trial_of_a_hook_leaves_no_records(tmp_path):
+    database = sqlite3.connect(":memory:")
+    with (tmp_path / "log").open("w") as file:
+        hooks = {
+            "on_train_start": lambda self: (SEEN.append(1), self.shared.append(1), print("start", file=file)),
+            "on_train_epoch_end": note_best,
+            "on_train_end": lambda self: database.execute("CREATE TABLE runs (loss)"),
+        }
+        module = derive(Regressor, shared=[], **hooks)()
+        fit(module, "amount")
+    assert (SEEN, BEST, module.shared, (tmp_path / "log").read_text()) == ([], None, [], "")
+    assert not database.execute("SELECT * FROM sqlite_master").fetchall()
+    database.close()
+
+
+def test_hook_that_sets_a_global_variable_of_the_step_is_refused():
+    module = derive(Regressor, on_train_epoch_end=note_best, forward=lambda self, x: self.b(self.a(x)) * (BEST or 1))()
+    with pytest.raises(ConfigError, match="hook on_train_epoch_end"):
+        fit(module, "amount")
 
 
 class Annealed(Regressor):
@@ -489,7 +539,7 @@ def test_counters_apply_in_forward_and_in_validation(options, tmp_path):
     train_with_lightning(module, batches, 4, [(X, AMOUNT[:, None])], accumulate_grad_batches=accumulate)
     tolerance = 1e-2 if "strategy" in options else 1e-5  # the replicas exchange 8 bits
     torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=tolerance)
-    assert [row["val_loss"] for row in model.history][:3] == pytest.approx(module.losses[:3], rel=tolerance)
+    assert [row["val_loss"] for row in model.history] == pytest.approx(module.losses, rel=tolerance)
     model.save(tmp_path / "model")
     np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(ROWS), module(X).detach(), atol=tolerance)
 

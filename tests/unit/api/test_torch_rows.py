@@ -35,11 +35,13 @@ def test_unmasked_padding_does_not_follow_the_workers(monkeypatch):
 
 def test_a_module_that_relates_rows_scores_each_alone(tmp_path):
     module = Net(lambda net, x: net.a((x @ x.T).softmax(1) @ x))
-    fit(module, X, Y, F.mse_loss).save(tmp_path / "model")
+    fitted = fit(module, X, Y, F.mse_loss, valid=to_table({"x": X, "y": Y}))
+    fitted.save(tmp_path / "model")
     model = sparkdl.load(tmp_path / "model")
     trained = model.to_torch(module)
     alone = torch.cat([trained(x[None]) for x in X]).detach()
     np.testing.assert_allclose(model.predict(to_table({"x": X})), alone, atol=1e-5)
+    assert fitted.history[-1]["val_loss"] == pytest.approx(float(F.mse_loss(alone, Y)), rel=1e-4)
 
 
 def test_a_module_that_cannot_predict_one_row_is_refused():

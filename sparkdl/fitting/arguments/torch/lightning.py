@@ -15,6 +15,7 @@ import numpy as np
 
 from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array
 from sparkdl.config import apply_overrides
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.settings import FitSettings
@@ -26,7 +27,8 @@ from sparkdl.fitting.arguments.torch.schedulers import (
     is_torch_scheduler,
     read_group,
 )
-from sparkdl.nn.torch_types import is_lightning_module, list_overrides
+from sparkdl.nn import Model
+from sparkdl.nn.torch_types import COUNTER_BUFFER, is_lightning_module, list_overrides
 from sparkdl.optim import ConstantRate, Schedule
 from sparkdl.optim.groups import GroupedOptimizer, GroupPlateau
 from sparkdl.strategies import Strategy
@@ -96,6 +98,18 @@ def add_step_values(imported: Any, fit_spec: FitSpec) -> FitSpec:
     training = fit_spec.training
     values = imported.step.list_step_values(training.epochs, fit_spec.steps_per_epoch, training.accumulate)
     return replace(fit_spec, step_values=values)
+
+
+def count_last_epoch(model: Model, params: Array, fit_spec: FitSpec, epochs: int) -> Array:
+    """Return the parameters with the counters after `epochs` whole epochs, if the module predicts with counters."""
+    table = fit_spec.step_values
+    if table is None or len(table) <= max(epochs, fit_spec.training.epochs):
+        return params
+    params = params.copy()
+    values = model.layout.view_by_name(params)
+    for i in range(table.shape[2] // 2):
+        values[COUNTER_BUFFER.format(i)][...] = table[epochs, 0, i]
+    return params
 
 
 @contextmanager

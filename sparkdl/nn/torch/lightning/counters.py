@@ -22,6 +22,7 @@ from sparkdl.nn.containers.operator_graph import UPDATE, OperatorGraph
 from sparkdl.nn.operators.program import REFERENCE, Step, Variable
 from sparkdl.nn.torch.lightning.shortcuts import Slot, Trace
 from sparkdl.nn.torch.lightning.trainer import Counters
+from sparkdl.nn.torch_types import COUNTER_BUFFER
 
 SAMPLES = (3, 100_003, 1, 2, 7, 13, 37, 79, 251, 757, 0, 10, 100)  # primes come first, since steps log at round numbers
 RULE = (
@@ -107,7 +108,7 @@ class CounterTable:
 
     def add_buffers(self, graph: OperatorGraph) -> OperatorGraph:
         """Return a graph that stores the table's current values in buffers, for validation and prediction."""
-        names = [f"counter_table:{i}" for i in range(len(self.columns))]
+        names = [COUNTER_BUFFER.format(i) for i in range(len(self.columns))]
         updates = [Step(UPDATE + x, "step_value", (REFERENCE + x, len(names) + i)) for i, x in enumerate(names)]
 
         def read_buffer(step: Step) -> Step:
@@ -127,7 +128,7 @@ class CounterTable:
         """Return the table (epochs, steps or 1, 2 * columns) for a fit with `steps` updates per epoch.
 
         A row holds the values of one update, followed by those of a validation after it. If the predictions depend on
-        the counters (`is_predicted`), the fit ends with `current_epoch == epochs`, as `Trainer.fit` does.
+        the counters (`is_predicted`), one more epoch follows, as `Trainer.fit` ends with `current_epoch == epochs`.
 
         Raises:
             ConfigError: If the step runs operations that the graph lacks.
@@ -144,10 +145,14 @@ class CounterTable:
                     f"{RULE}; in step {step} of epoch {epoch}, {error}. Pass loss= to train forward with another loss."
                 ) from error
             if step + 1 == table.shape[1]:
-                is_over = is_predicted and epoch + 1 == epochs
-                after = Counters(epoch + is_over, 0, (epoch + 1) * steps, epochs, steps)
+                after = Counters(epoch, 0, (epoch + 1) * steps, epochs, steps)
                 with contextlib.suppress(Exception):  # a list of factors may end with the last update
                     table[epoch, step, 1] = self._list_values(self._trace(after))
+        if is_predicted:
+            table = np.concatenate([table, table[-1:]])
+            table[-1] = table[-1, -1, 1]
+            with contextlib.suppress(Exception):  # likewise
+                table[-1] = self._list_values(self._trace(Counters(epochs, 0, epochs * steps, epochs, steps)))
         return table.reshape(*table.shape[:2], -1)
 
     def _list_values(self, trace: Trace) -> list[float]:
