@@ -77,12 +77,17 @@ class LoadedModel:
             tags = self._score(query.rows, {})
             return self._score(query.rows, query.params) if any(query.params.values()) else tags, tags
         values = self._score(query.rows, VALUES)
+        scores = logged = values
+        if has_choices(self.model.model.loss):  # the log gets the one-hot labels after the probabilities
+            scores = values.copy()
+            if len(valid := np.flatnonzero(~np.isnan(values[:, 0]))):
+                labels = self._score([query.rows[i] for i in valid], {})
+                scores[valid] = labels[:, None] == np.array(self.model.classes, object)
+            logged = np.hstack([values, scores])
         if query.params.get("named"):
-            return self._score(query.rows, query.params), values
+            return self._score(query.rows, query.params), logged
         is_plain = not self.model.classes or query.params.get("probability")
-        if has_choices(self.model.model.loss) and not is_plain:
-            return self._score(query.rows, {}), values
-        return values if is_plain else self._scorer.decode_labels(values), values
+        return values if is_plain else self._scorer.decode_labels(scores), logged
 
     def select_logged(self, rows: list[Row], values: Any, extra: Sequence[str]) -> tuple[Sequence[str], list[Row], Any]:
         """Return the columns, the rows and the outputs to log, given the second result of `predict_for_log`."""
@@ -96,6 +101,8 @@ class LoadedModel:
         if self.model.data.spec.has_masks:  # the probabilities of every pixel would fill the log
             y = self._scorer.decode_labels(y)
         values = y.reshape(len(y), -1).astype(np.float64)
+        if has_choices(self.model.model.loss):
+            values, y = np.hsplit(values, 2)
         is_invalid = np.isnan(values).any(axis=1)
         if not self._scorer.predicts_probabilities and values.shape[1] == 1:
             return {"prediction": pa.array(values[:, 0], mask=is_invalid)}

@@ -40,24 +40,27 @@ def analyze_residuals(predicted: Array, actual: Array) -> ErrorAnalysis:
 
 
 def analyze_confusion(p: Array, actual: Array, classes: Sequence[Label]) -> ErrorAnalysis:
-    """Analyze probabilities p (N, K) against class indices (N,). K stands for any class that the model lacks."""
+    """Analyze probabilities p (N, K) against class indices (N,). K stands for any class that the model lacks.
+
+    If the predicted class need not be the most probable one, p has K more columns that encode it as one-hot.
+    """
+    predicted = p[:, -len(classes) :].argmax(axis=1)
+    sure = p[np.arange(len(p)), predicted]
     if (actual >= len(classes)).any():
-        p, classes = np.pad(p, ((0, 0), (0, 1))), (*classes, "(unseen)")
-    summary = _summarize_classes(p, actual, [str(name)[:MAX_CLASS_NAME] for name in classes])
-    confidence = np.where(p.argmax(axis=1) != actual, p.max(axis=1), -1.0)
+        classes = (*classes, "(unseen)")
+    summary = _summarize_classes(predicted, sure, actual, [str(name)[:MAX_CLASS_NAME] for name in classes])
+    confidence = np.where(predicted != actual, sure, -1.0)
     worst = np.argsort(-confidence, kind="stable")[: min(MAX_MISTAKES, int((confidence >= 0).sum()))]
     mistakes = [
-        {"actual": str(classes[actual[i]]), "predicted": str(classes[p[i].argmax()]), "sure": float(confidence[i])}
+        {"actual": str(classes[actual[i]]), "predicted": str(classes[predicted[i]]), "sure": float(confidence[i])}
         for i in worst
     ]
     return ErrorAnalysis(summary, worst, mistakes)
 
 
-def _summarize_classes(p: Array, actual: Array, names: list[str]) -> dict[str, Any]:
+def _summarize_classes(predicted: Array, confidence: Array, actual: Array, names: list[str]) -> dict[str, Any]:
     """Compute accuracy, the confusion matrix (rows are true classes) and accuracy by confidence bin."""
-    predicted = p.argmax(axis=1)
-    confidence = p.max(axis=1)
-    summary: dict[str, Any] = {"accuracy": float((predicted == actual).mean()) if len(p) else 0.0}
+    summary: dict[str, Any] = {"accuracy": float((predicted == actual).mean()) if len(actual) else 0.0}
     if len(names) <= MAX_CLASSES:
         counts = np.bincount(actual * len(names) + predicted, minlength=len(names) ** 2)
         summary |= {"classes": names, "confusion": counts.reshape(len(names), -1).tolist()}

@@ -15,6 +15,7 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
+from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 
 # size of the sample, counting network inputs and outputs
@@ -49,7 +50,8 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
             "columns have the same types and labels as in training."
         )
     x = rows.rows.x
-    predicted = scorer.model.loss.to_predictions(scorer.forward(x))
+    z = scorer.forward(x)
+    predicted = z if has_choices(scorer.model.loss) else scorer.model.loss.to_predictions(z)
     if (analysis := scorer.bound_task.analyze_errors(predicted, rows.rows.y, scorer.data)) is None:
         return {"rows": len(x)}
     worst = analysis.worst

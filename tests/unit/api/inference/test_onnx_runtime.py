@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.api.inspection.error_analysis import analyze_errors
 from sparkdl.errors import ConfigError, DataError, MissingDependencyError
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
@@ -187,3 +188,10 @@ def test_an_svm_keeps_its_own_label_beside_its_probabilities(tmp_path):
     assert model.scorer.score(pa.record_batch({"x": x[:, 0]})).field("prediction").to_pylist() == labels.tolist()
     assert load_version("1", model).predict(Query([{"x": 0.5}], {})).tolist() == [labels[1]]
     assert model.evaluate(rows, workers=1)["accuracy"] == 1
+    assert analyze_errors(model.scorer, pa.table(rows))["accuracy"] == 1
+    served = load_version("1", model)
+    logged = served.tabulate_logged([served.predict_for_log(Query(rows[["x"]].to_dict("records"), {}))[1]])
+    assert logged["prediction"].to_pylist() == labels.tolist()
+    np.testing.assert_allclose(logged["probability"].to_pylist(), p, atol=1e-6)
+    skipping = load_version("1", sparkdl.from_pretrained(path, spec={"handle_invalid": "skip"}))
+    assert skipping.predict(Query([{"x": "?"}, {"x": 0.5}], {})).tolist() == [None, labels[1]]
