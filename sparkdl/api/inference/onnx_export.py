@@ -142,8 +142,8 @@ def _emit_preprocess(
     if preprocess.keeps_padding:
         sizes = writer.add_node("Abs", [raw.name], shape)
         totals = writer.add_node("ReduceSum", [sizes.name, writer.add_int_constant(-1)], (*shape[:-1], 1), keepdims=1)
-        axis = writer.add_weight("input/time_axis", np.array(1, np.int64), keep_dtype=True)
-        totals = writer.add_node("CumSum", [totals.name, axis], totals.shape)
+        time_axis = writer.add_weight("input/time_axis", np.array(1, np.int64), keep_dtype=True)
+        totals = writer.add_node("CumSum", [totals.name, time_axis], totals.shape)
         is_used = writer.add_node("Sign", [totals.name], totals.shape)
         x = writer.add_node("Mul", [x.name, is_used.name], shape)
     return _emit_cast(writer, x, dtype, "float32")
