@@ -43,10 +43,10 @@ def find_metadata_file(root: str, names: Sequence[str], hint: str = "") -> str:
     if not numbered:
         raise DataError(f"{redact(root)} is not an Iceberg table, because it has no metadata file. Check the path.")
     newest = posixpath.join(folder, numbered[-1][1])
-    if len(numbered) > 1 and numbered[-2][0] == numbered[-1][0] and not is_hadoop_table(names):
+    if len(numbered) > 1 and not is_hadoop_table(names):
         raise DataError(
             f"A catalog manages the Iceberg table {redact(root)}, and its metadata files do not show which version is "
-            "current, because a failed commit has left a second one with the highest number. Pass the table's name in "
-            f"its catalog, or the path of its current metadata file, such as {redact(newest)}"
+            "current, because a failed commit also leaves one. Pass the table's name in its catalog, or the path of "
+            f"its current metadata file. The newest is {redact(newest)}"
         )
     return newest

@@ -8,6 +8,7 @@ import re
 import shutil
 import threading
 from contextlib import contextmanager
+from pathlib import Path
 
 import deltalake
 import pyarrow as pa
@@ -82,13 +83,10 @@ def test_storage_options_also_serve_to_identify_the_table(monkeypatch):
 
 
 @pytest.mark.long
-def test_folder_of_a_managed_iceberg_table_is_read_unless_two_files_are_the_latest(iceberg, tmp_path):
-    assert read(tmp_path / "db/t") == [2, 3, 4]
-    _, second, third = sorted((tmp_path / "db/t/metadata").glob("*.metadata.json"))
-    shutil.copy(second, third.with_name(third.name[:6] + second.name[6:]))
-    with pytest.raises(DataError, match="which version is current"):
+def test_folder_of_a_managed_iceberg_table_is_refused_with_its_newest_metadata_file(iceberg, tmp_path):
+    with pytest.raises(DataError, match="which version is current") as error:
         read(tmp_path / "db/t")
-    assert read(third) == [2, 3, 4]
+    assert read(Path(str(error.value).rpartition("The newest is ")[2])) == [2, 3, 4]
 
 
 @pytest.mark.parametrize("name", ["v10.metadata.json", "v10.gz.metadata.json", "v10.metadata.json.gz"])
