@@ -345,7 +345,9 @@ class Task(TaskLifecycle, ABC):
 
     def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
         """Rearrange a model's outputs (N, ...) for the targets from `merge_targets`."""
-        return z if own.spec.tags == merged.spec.tags else z[:, [own.spec.tags.index(tag) for tag in merged.spec.tags]]
+        if own.spec.tags == merged.spec.tags:
+            return z
+        return z[..., [own.spec.tags.index(tag) for tag in merged.spec.tags]]  # an ensemble has an axis of members
 
     def build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
         """Build layers that reduce the outputs (members, ...) of an ensemble to the outputs of its mean prediction."""
