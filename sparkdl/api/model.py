@@ -24,9 +24,9 @@ from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.open_columns import bind_columns, binds_columns
+from sparkdl.api.inference.predictor import Predictor
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.registries import EXPORTERS
@@ -48,7 +48,6 @@ from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_fr
 from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError, reraise_as
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
-from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
@@ -150,8 +149,8 @@ class TrainedModel:
         Args:
             x: Rows with the feature columns: a pandas, Arrow, Polars or DuckDB frame, a file or folder path, a dict of
                 columns, or a list of dicts. Models trained on numeric arrays also take an array of shape
-                (N, *sample_shape), or (N, D) with flattened samples. A dict of single values is one row, and has the
-                lowest latency. A model of texts also takes one string, a list of strings or a list of pairs.
+                (N, *sample_shape), or (N, D) with flattened samples. A dict of single values is one row. A model of
+                texts also takes one string, a list of strings or a list of pairs.
 
         Returns:
             An array with one row per input row. Probabilities are in the order of `classes`. Invalid rows that the
@@ -168,14 +167,7 @@ class TrainedModel:
             >>> model.predict([[-1.0]]).round().tolist()
             [[1.0, 0.0]]
         """
-        if self.data.spec.has_steps:
-            rows = convert_prediction_input(x, self.data)
-            return self.scorer.predict(rows) if isinstance(rows, np.ndarray) else self.scorer.predict_steps(rows)
-        row = x[0] if isinstance(x, list) and len(x) == 1 else x
-        if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
-            return self.scorer.predict_decoded(encoded)
-        rows = convert_prediction_input(x, self.data)
-        return self.scorer.apply_to_preprocessed_rows(self.scorer.predict_decoded, rows)
+        return self._predictor.predict(x)
 
     @binds_columns
     def predict_labels(self, x: Features) -> Array:
@@ -202,10 +194,7 @@ class TrainedModel:
             >>> model.predict_labels([[1.0], [-1.0]]).tolist()
             ['right', 'left']
         """
-        # The probabilities of all positions need not fit in memory, and those of an SVM do not give its labels.
-        if self.data.spec.label_position or has_choices(self.model.loss):
-            return self.scorer.predict_labels(convert_prediction_input(x, self.data))
-        return self.scorer.decode_labels(self.predict(x))
+        return self._predictor.predict_labels(x)
 
     @binds_columns
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
@@ -223,7 +212,7 @@ class TrainedModel:
             ConfigError: If the model is not a classifier, or k is below 1.
             DataError: If the input is invalid.
         """
-        return self.scorer.select_top_k(self.predict(x), k)
+        return self._predictor.predict_top_k(x, k)
 
     def explain(
         self,
@@ -1087,8 +1076,8 @@ class TrainedModel:
         )
 
     @cached_property
-    def _row_encoder(self) -> RowEncoder:
-        return RowEncoder(self.scorer.data)
+    def _predictor(self) -> Predictor:
+        return Predictor(self.scorer)
 
     @cached_property
     def scorer(self) -> Scorer:

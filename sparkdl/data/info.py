@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -119,7 +120,7 @@ class DataInfo:
         """
         return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
 
-    @property
+    @cached_property
     def scoring_spec(self) -> DataSpec:
         """The DataSpec for reading features for prediction, with the sample shape and column encodings of training."""
         spec = self.spec.for_scoring()

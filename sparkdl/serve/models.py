@@ -179,7 +179,7 @@ class LoadedModel:
     def _score_batch(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
         rows = unify_types(rows, self.columns)
         if not (self.image_columns or params.get("named")):
-            y = self._adapter.predict(rows, params)  # a single dict has the lowest latency
+            y = self._adapter.predict(rows, params)
             if self.model.data.spec.has_steps and params.get("probability"):  # without the padding of shorter rows
                 return np.fromiter((row[~np.isnan(row[:, 0])].tolist() or None for row in y), object, len(y))
             return y
@@ -217,7 +217,8 @@ class LoadedModel:
         with suppress(InvalidRowError):  # an ONNX file may take only real ids or categories
             model.model.predict_raw(model.params, x, prepare=True)
         try:
-            self.predict(Query([dict.fromkeys(self.columns)], {}))
+            for _ in range(2):  # the second request loads the vocabularies
+                self.predict(Query([dict.fromkeys(self.columns)], {}))
         except MissingDependencyError:  # every request would fail
             raise
         except SparkdlError:  # this version may need values in all columns

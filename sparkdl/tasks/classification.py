@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -136,9 +137,13 @@ class ClassDecoder(Decoder):
             columns["raw"] = self._arrange(self._compute_raw_predictions(z, y), outputs, ABSENT_CLASS_LOGIT)
         return columns
 
+    @cached_property
+    def _class_array(self) -> Array:
+        return np.array(self.classes)
+
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
         y = expand_binary_probabilities(y)
-        labels: Array = np.array(self.classes)[choose_classes(y, outputs.thresholds)]
+        labels: Array = self._class_array[choose_classes(y, outputs.thresholds)]
         if (invalid := np.isnan(y).any(axis=1)).any():
             labels = labels.astype(object)
             labels[invalid] = None

@@ -34,6 +34,8 @@ from sparkdl.tasks.registry import get_task
 if TYPE_CHECKING:
     import pandas as pd
 
+LOADER = "sparkdl.tracking.mlflow_model"  # the module that logged models name
+
 
 class MlflowModel:
     """Adapter through which `mlflow.pyfunc` calls a trained model.
@@ -204,9 +206,11 @@ def enable_vector_arguments() -> None:
     """Let MLflow pass vectors and structs to a model whose inputs all have the type "any".
 
     MLflow takes the fields of a UDF's only struct for the model's columns, and does not look for an input such as
-    "order.amount" in a struct. This therefore wraps its check of the signature.
+    "order.amount" in a struct. This therefore wraps its check of the signature. For sparkdl's models, that check also
+    skips the cells of a DataFrame, which MLflow would copy one by one.
     """
     import mlflow.pyfunc
+    import pandas as pd
     from mlflow.types.schema import AnyType
 
     pyfunc: Any = mlflow.pyfunc
@@ -215,7 +219,12 @@ def enable_vector_arguments() -> None:
 
     def enforce_schema(data: Any, schema: Any, *args: Any, **options: Any) -> Any:
         if schema.has_input_names() and all(isinstance(column.type, AnyType) for column in schema.inputs):
-            data = _match_request(data, schema.input_names())
+            names = schema.input_names()
+            data = _match_request(data, names)
+            if LOADER in args and isinstance(data, pd.DataFrame) and data.columns.is_unique:
+                if data.columns.tolist() == names:
+                    return data
+                return data[original(data[:0], schema, *args, **options).columns]
         return original(data, schema, *args, **options)
 
     pyfunc._enforce_schema = enforce_schema

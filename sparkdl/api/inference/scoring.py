@@ -18,6 +18,7 @@ from sparkdl._base.inputs import Inputs, concatenate_padded
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl._base.versions import from_arrow_schema
+from sparkdl.api.inference.small_network import SmallNetwork
 from sparkdl.data import DataInfo, Number, Tensor, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
@@ -155,7 +156,7 @@ class Scorer:
         operations = self.model.net.estimate_cost(self.model.in_shape).work
         return estimate_row_cost(self.data.scoring_spec, self.data.encoders, operations)
 
-    @property
+    @cached_property
     def max_rows_per_chunk(self) -> int:
         """Number of rows to score at once, so that their inputs and outputs fit the memory budget `CHUNK_BYTES`."""
         input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
@@ -191,7 +192,7 @@ class Scorer:
         """Spark schema of the output columns, such as the prediction and the probabilities."""
         return from_arrow_schema(self.arrow_schema)
 
-    @property
+    @cached_property
     def categorical_input_slices(self) -> dict[str, slice]:
         """Mapping from each categorical feature's name to its slice of the network input. Omits hashed features."""
         encoder = self.data.preprocess
@@ -298,18 +299,12 @@ class Scorer:
 
         Invalid rows get NaN.
         """
-        if isinstance(rows, np.ndarray):
-            return self._apply_to_array_chunks(function, rows)
-        return concatenate_padded(list(self._apply_to_chunks(function, rows)), np.nan)
+        return concatenate_padded(list(self.apply_to_chunks(function, rows)), np.nan)
 
     def predict_labels(self, rows: Iterable[pa.RecordBatch] | Array) -> Array:
         """Predict class labels, and keep the probabilities of only one chunk of rows at a time."""
-        if isinstance(rows, np.ndarray):
-            if has_choices(self.model.loss):
-                return self.decode_labels(self._apply_to_array_chunks(self._score_classes, rows))
-            return self._apply_to_array_chunks(lambda x: self.decode_labels(self.predict_preprocessed(x)), rows)
-        if not self._decoder.reads_rows:
-            return np.concatenate(list(map(self.decode_labels, self._apply_to_chunks(self._score_classes, rows))))
+        if isinstance(rows, np.ndarray) or not self._decoder.reads_rows:
+            return np.concatenate(list(map(self.decode_labels, self.apply_to_chunks(self._score_classes, rows))))
         chunks = [np.empty(0, object)]
         for x, valid, batch, _ in self._preprocess_in_chunks(rows):
             chunks.append(np.full(len(valid), None))
@@ -328,8 +323,15 @@ class Scorer:
             return self._decoder
         return self._decoder.for_rows(rows.filter(pa.array(valid))).with_predictor(lambda more: self.predict([more]))
 
-    def _apply_to_chunks(self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch]) -> Iterator[Array]:
+    def apply_to_chunks(
+        self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch] | Array
+    ) -> Iterator[Array]:
         """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
+        if isinstance(rows, np.ndarray):
+            return self._apply_to_array_chunks(function, rows)
+        return self._apply_to_batches(function, rows)
+
+    def _apply_to_batches(self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch]) -> Iterator[Array]:
         chunk = None
         for x, valid, _, _ in self._preprocess_in_chunks(rows, reports_cuts=True):
             y = function(x)
@@ -348,16 +350,16 @@ class Scorer:
             return False
         return all(column.source in ("number", "whole") for column in encoder.columns if not column.origin)
 
-    def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
+    def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Iterator[Array]:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.required_columns
             is_tensor = isinstance(self.data.spec.columns.get(names[0]), Tensor) and x.shape[1:] == self.data.shape
             if len(names) == 1 and (is_tensor or list_vector_sizes(self.data)) and x.ndim == 2:  # one vector column
                 table = pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
-                return self.apply_to_preprocessed_rows(function, table.to_batches())
+                return self._apply_to_batches(function, table.to_batches())
             if x.shape[1:] == (len(names),) and self._has_numeric_columns_only:
                 table = pa.table(dict(zip(names, x.T, strict=True)))
-                return self.apply_to_preprocessed_rows(function, table.to_batches())
+                return self._apply_to_batches(function, table.to_batches())
             raise DataError(
                 f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
                 "pyarrow Table or a dict."
@@ -365,7 +367,11 @@ class Scorer:
         x = _reshape_samples(x, self.data.shape)
         step = self.max_rows_per_chunk
         starts = range(0, max(len(x), 1), step)
-        return np.concatenate([function(self.data.preprocess(x[start : start + step])) for start in starts])
+        return (function(self.data.preprocess(x[start : start + step])) for start in starts)
+
+    @cached_property
+    def _label_array(self) -> Array:
+        return np.array(self.output_labels, object)
 
     def select_top_k(self, y: Array, k: int) -> tuple[Array, Array]:
         """Return each row's k most probable labels and their probabilities, each of shape (N, k).
@@ -375,7 +381,7 @@ class Scorer:
         self._check_top_k(k)
         y = expand_binary_probabilities(y) if self.classes else y
         order = np.argsort(-y, axis=1, kind="stable")[:, :k]
-        labels = np.array(self.output_labels, object)[order]
+        labels = self._label_array[order]
         probabilities = np.take_along_axis(y, order, axis=1)
         labels[np.isnan(probabilities)] = None
         return labels, probabilities
@@ -448,9 +454,15 @@ class Scorer:
             batch = batch.slice(count)
         yield batch, True
 
+    @cached_property
+    def _small_network(self) -> SmallNetwork:
+        return SmallNetwork(self.model, self.params)
+
     def _run_network(self, x: Array) -> Array:
         """Return the raw outputs, with NaN for skipped rows that the network rejects. Bisection finds those rows."""
         try:
+            if 0 < len(x) <= self._small_network.max_rows:
+                return self._small_network(x)
             return _get_thread_pool().compute_model_outputs(self.model, self.params, x, prepare=True)
         except InvalidRowError as e:
             if self.data.spec.handle_invalid != "skip":
@@ -544,6 +556,8 @@ def _reshape_samples(x: Array, shape: Shape) -> Array:
 
     Only flattening, unflattening and changing axes of length 1 are allowed. Anything else raises DataError.
     """
+    if x.ndim and x.shape[1:] == shape:
+        return x
     actual, expected = ([size for size in sizes if size != 1] for sizes in (x.shape[1:], shape))
     flat = min(len(actual), len(expected)) <= 1 and math.prod(actual) == math.prod(expected)
     if x.ndim and (actual == expected or flat or not len(x)):

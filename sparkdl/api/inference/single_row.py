@@ -1,8 +1,8 @@
-"""Low-latency encoding of one row that is given as a dict.
+"""Low-latency encoding of a request: one dict, a few dicts, a dict of short lists or a small frame.
 
 The batch path spends milliseconds on schemas and Arrow calls, however few rows there are. Here plain numbers, known
-categories and local times are encoded directly. Any other value takes the batch path for its column alone, and an
-invalid row takes it entirely, so that cleaning rules and error messages exist only once.
+categories and local times are encoded directly. Any other value takes the batch path for its column alone, and a
+request with an invalid row takes it entirely, so that cleaning rules and error messages exist only once.
 """
 
 from __future__ import annotations
@@ -11,98 +11,164 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import date
+from functools import cached_property
+from itertools import chain
 from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.api.inference.scoring import log_unseen_categories
 from sparkdl.data import DataInfo
 from sparkdl.data.io.python_times import convert_numpy_time
 from sparkdl.data.names import match_row
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
-from sparkdl.data.tabular.companions import has_amounts
+from sparkdl.data.source.frames import is_instance
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import is_plain_number
-from sparkdl.data.tabular.vocabulary import UNSEEN
+from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS
 from sparkdl.errors import DataError
 
 MAX_CACHED = 50_000  # encoded values per column; half of them may be preloaded from the vocabulary
 MAX_CACHED_CHARS = 200
+MAX_VALUES = 2048  # in a request of several rows; the batch path is faster for more
+NARROW_FLOATS = (pa.float16(), pa.float32())
 SCALARS = (str, int, float, date, np.datetime64, type(None))
 
 
 class RowEncoder:
-    """Converts one row, given as a dict, to a network input with low latency.
+    """Converts the rows of a small request to network inputs with low latency.
 
     The result equals that of batch preprocessing. Threads may share an instance.
+
+    Args:
+        info: The description of the training data.
+        report: Receives the network inputs of each request, except for one row whose values were all met before.
     """
 
-    def __init__(self, info: DataInfo, *, logs_unseen: bool = True) -> None:
+    def __init__(self, info: DataInfo, report: Callable[[Array], object] = len) -> None:
         self._info = info
+        self._report = report
+        self._names = info.spec.features
+        self._max_rows = MAX_VALUES // max(math.prod(info.shape), 1)
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
         self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
         self._columns = [
-            RawColumnValueEncoder(info, feature, logs_unseen=logs_unseen).build_single_value_encoder()
+            RawColumnValueEncoder(info, feature)
             for feature in features
             if self._supported and not feature.column.origin
         ]
         self._keys = None
         if isinstance(info.preprocess, TableEncoder) and info.preprocess.statistics is not None:
-            self._keys = RowEncoder(replace(info, preprocess=info.preprocess.key_encoder), logs_unseen=False)
+            self._keys = RowEncoder(replace(info, preprocess=info.preprocess.key_encoder))
 
-    def encode(self, row: Mapping[str, Any]) -> Array | None:
-        """Convert a dict of feature values to a network input (1, *shape).
+    def encode(self, request: Any) -> Array | None:
+        """Convert any input of `predict` to network inputs (N, *shape).
 
-        Return None if the row is invalid or unsupported. The caller must then use the slower batch preprocessing.
+        Return None if it is large, invalid or unsupported. The caller must then use the slower batch preprocessing.
         """
-        if not self._supported:
-            return None
-        if not all(name in row for name in self._info.spec.features):
-            row = match_row(row, self._info.spec.features)
-        if not any(isinstance(value, SCALARS) for value in row.values()):
-            return None
-        if not all(name in row for name in self._info.spec.features):
-            return None
-        values = [row[name] for name in self._info.spec.features]
-        if not self._columns:
-            return self._encode_numeric_row(values)
         try:
-            x = self._encode_columns(values)
-            keyed = None if self._keys is None else self._keys._encode_columns(values)
-        except (DataError, ValueError, TypeError, OverflowError, NotImplementedError):
+            if not self._supported or not (columns := self._list_columns(request)):
+                return None
+            if not self._columns:
+                return self._encode_numbers(columns)
+            columns = list(map(_unify_values, columns))
+            misses = sum(column.misses for column in self._columns)
+            x = self._encode_columns(columns)
+            keyed = None if self._keys is None else self._keys._encode_columns(columns)
+        except (DataError, KeyError, ValueError, TypeError, OverflowError, NotImplementedError):
             return None
-        return x if keyed is None else cast(TableEncoder, self._info.preprocess).append_statistics(x, keyed)
+        x = x if keyed is None else cast(TableEncoder, self._info.preprocess).append_statistics(x, keyed)
+        if len(x) > 1 or misses != sum(column.misses for column in self._columns):
+            self._report(x)
+        return x
 
-    def _encode_columns(self, values: list[Any]) -> Array:
-        return np.array([[x for encode, value in zip(self._columns, values, strict=True) for x in encode(value)]])
+    def _list_columns(self, x: Any) -> list[list[Any]] | None:
+        """Return the Python values of each feature. Raise KeyError if one is absent."""
+        if isinstance(x, Mapping):
+            x = match_row(x, self._names)
+            if any(isinstance(value, SCALARS) for value in x.values()):
+                return [[x[name]] for name in self._names]
+            sizes = {len(value) if type(value) is list else 0 for value in x.values()}
+            return [x[name] for name in self._names] if len(sizes) == 1 and 0 < min(sizes) <= self._max_rows else None
+        if isinstance(x, list) and 0 < len(x) <= max(self._max_rows, 1) and all(isinstance(row, Mapping) for row in x):
+            rows = [match_row(row, self._names) for row in x]
+            return [[row[name] for row in rows] for name in self._names]
+        if isinstance(x, pa.Table) and 0 < len(x) <= self._max_rows:
+            fields = list(map(x.schema.field, self._names))
+            is_annotated = any(field.metadata for field in fields) or {*(x.schema.metadata or ())} - {b"pandas"}
+            is_rounded = self._columns and any(field.type in NARROW_FLOATS for field in fields)
+            return None if is_annotated or is_rounded else [x.column(name).to_pylist() for name in self._names]
+        if is_instance(x, "pandas", "DataFrame") and 0 < len(x) <= self._max_rows and x.columns.is_unique:
+            # A category in float32 is spelled differently as a Python float.
+            if self._columns and any(dtype.kind == "f" and dtype.itemsize < 8 for dtype in x.dtypes.tolist()):
+                return None
+            cells = dict(zip(x.columns.tolist(), x.to_numpy(object).T, strict=True))
+            return [cells[name].tolist() for name in self._names]
+        return None
 
-    def _encode_numeric_row(self, values: list[Any]) -> Array | None:
-        """Preprocess one row of an all-numeric model. Return None unless each input is a plain int or float."""
-        if len(values) != math.prod(self._info.shape) or not all(map(is_plain_number, values)):
+    def _encode_columns(self, columns: list[list[Any]]) -> Array:
+        encoded = [encoder.encode(values) for encoder, values in zip(self._columns, columns, strict=True)]
+        return np.array([[*chain.from_iterable(row)] for row in zip(*encoded, strict=True)])
+
+    def _encode_numbers(self, columns: list[list[Any]]) -> Array | None:
+        """Preprocess the rows of an all-numeric model. Return None unless each input is a plain int or float."""
+        shape, spec = self._info.shape, self._info.spec
+        is_listed = len(columns) == len(shape) == 1 and type(columns[0][0]) in (list, np.ndarray) and not spec.pad
+        cells = columns[0] if is_listed else zip(*columns, strict=True)
+        rows = [row.tolist() if type(row) is np.ndarray else row for row in cells]
+        if not all(len(row) == math.prod(shape) and all(map(is_plain_number, row)) for row in rows):
             return None
-        return self._info.preprocess(np.array(values, np.float64).reshape(1, *self._info.shape))
+        return self._info.preprocess(np.array(rows, np.float64).reshape(len(rows), *shape))
+
+
+def _unify_values(values: list[Any]) -> list[Any]:
+    """Replace NaN by None. Raise TypeError if the values have several types, which the batch path must reconcile."""
+    values = [None if type(value) is float and math.isnan(value) else value for value in values]
+    is_mixed = len(values) > 1 and len(set(map(type, values)) - {type(None)}) > 1
+    if is_mixed and not all(value is None or is_plain_number(value) for value in values):
+        raise TypeError("The values have several types.")
+    return values
 
 
 class RawColumnValueEncoder:
-    """Converts raw Python values of one feature column to the numbers that the network reads."""
+    """Converts raw Python values of one feature column to the numbers that the network reads.
 
-    def __init__(self, info: DataInfo, feature: Feature, *, logs_unseen: bool = True) -> None:
-        self._logs_unseen = logs_unseen and feature.index_vocabulary is not None
+    Attributes:
+        misses: The number of requests in which a value has needed batch preprocessing.
+    """
+
+    def __init__(self, info: DataInfo, feature: Feature) -> None:
+        self._whole = info
         self._feature = feature
         self._name = feature.column.name
         used = info.preprocess.used_features if isinstance(info.preprocess, TableEncoder) else ()
-        companions = [each for each in used if each.column.origin == self._name]
-        self._has_companion = bool(companions)
-        alone: dict[str, Any] = {"features": (self._name,), "columns": {}, "entries": {}, "text": ()}
-        is_ambiguous = self._has_companion and not feature.column.is_variable_length  # a vector's kind adds its own
-        spec = replace(info.spec, **alone, ambiguous=(self._name,) * is_ambiguous, handle_invalid="error")
-        self._info = replace(info, spec=spec, preprocess=TableEncoder((feature, *companions)))
+        self._companions = [each for each in used if each.column.origin == self._name]
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
+        self._requests = 0
+        self.misses = 0
+
+    @cached_property
+    def _info(self) -> DataInfo:
+        """The description of a table with only this column."""
+        alone: dict[str, Any] = {"features": (self._name,), "columns": {}, "entries": {}, "text": ()}
+        is_ambiguous = bool(self._companions) and not self._feature.column.is_variable_length  # a vector adds its own
+        spec = replace(self._whole.spec, **alone, ambiguous=(self._name,) * is_ambiguous, handle_invalid="error")
+        return replace(self._whole, spec=spec, preprocess=TableEncoder((self._feature, *self._companions)))
+
+    @cached_property
+    def _encode_value(self) -> Callable[[Any], Sequence[float]]:
+        """A function that encodes one value without batch preprocessing, or raises KeyError."""
+
+        def look_up(value: Any) -> Sequence[float]:
+            return self._cache[type(value), value if isinstance(value, SCALARS) else None]
+
+        if self._companions or getattr(self._feature.column.kind, "checks_unit", False):
+            return look_up
+        return self._feature.build_value_encoder(look_up, self._whole.spec.missing)
 
     def encode_batch(self, values: Sequence[Any]) -> Array:
         """Preprocess N raw values into network inputs (N, width). Raise DataError if a value is invalid."""
@@ -113,25 +179,33 @@ class RawColumnValueEncoder:
             self._packings[column.type] = self._info.match_training_column_types(storage)
         return self._info.preprocess(features_to_array(batch, self._packings[column.type])[0])
 
-    def build_single_value_encoder(self) -> Callable[[Any], Sequence[float]]:
-        """Return a function that preprocesses a single value of this column, optimized for the column's type."""
-        if values := self._feature.list_frequent_values(MAX_CACHED // 2):
-            codes = self.encode_batch(values).tolist()
-            self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
-        if self._has_companion or getattr(self._feature.column.kind, "checks_unit", False):
-            return self._encode_value_with_cache
-        return self._feature.build_value_encoder(self._encode_value_with_cache, self._info.spec.missing)
+    def encode(self, values: Sequence[Any]) -> Sequence[Sequence[float]]:
+        """Preprocess a few values of one type. Raise ValueError if the whole request must take the batch path."""
+        self._requests += 1
+        # A script that predicts only once does not repay this.
+        if self._requests == 2 and (frequent := self._feature.list_frequent_values(MAX_CACHED // 2)):
+            self._encode_and_cache(frequent)
+        try:
+            rows = list(map(self._encode_value, values))
+        except KeyError:
+            self.misses += 1
+            rows = self._encode_and_cache(values)
+        if len(rows) >= MIN_EMPTY_ROWS and all(list(row) == self._encoded_null for row in rows):
+            raise ValueError("The column may be empty, which deserves a warning.")
+        return rows
 
-    def _encode_value_with_cache(self, value: Any) -> Sequence[float]:
-        cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | float | None)
-        cacheable = cacheable and value == value  # no NaN finds another in the cache
-        if cacheable and (cached := self._cache.get((type(value), value))) is not None:
-            return cached
-        x: list[float] = self.encode_batch([convert_numpy_time(value)])[0].tolist()
-        # Of an amount, only the affix can be unseen, which is the last input.
-        indices = x[-1:] if has_amounts(self._feature.column) else x[: self._feature.input_spec.width]
-        if self._logs_unseen and UNSEEN in indices:
-            log_unseen_categories({self._name: 1}, 1)
-        if cacheable and len(self._cache) < MAX_CACHED:
-            self._cache[type(value), value] = x
-        return x
+    @cached_property
+    def _encoded_null(self) -> list[float]:
+        return list(self.encode_batch([None])[0])
+
+    def _encode_and_cache(self, values: Sequence[Any]) -> list[Sequence[float]]:
+        if len({getattr(value, "tzinfo", None) for value in values if value is not None}) > 1:
+            raise ValueError("Arrow would give all times the zone of the first.")
+        rows: list[Any] = self.encode_batch(list(map(convert_numpy_time, values))).tolist()
+        for value, row in zip(values, rows, strict=True):
+            is_small = (
+                len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | float | None)
+            )
+            if is_small and value == value and len(self._cache) < MAX_CACHED:  # no NaN finds another in the cache
+                self._cache[type(value), value] = row
+        return rows

@@ -27,6 +27,7 @@ from sparkdl.nn.operators.linear import build_conv2d
 from sparkdl.nn.operators.lookups import ROWS, Lookup, LookupTracer
 from sparkdl.nn.operators.packing import (
     count_columns,
+    divide_rows,
     group_rows,
     infer_joined_shape,
     join_outputs,
@@ -47,6 +48,7 @@ from sparkdl.nn.operators.registry import Run
 
 UPDATE = "new:"  # a step named "new:x" computes the next value of the buffer x
 DENSE = {"linear": "dense", "conv2d": "dense_conv2d"}  # the operators for weights with the outputs last
+PAIRING = ("scaled_dot_product_attention", "matmul", "bmm", "baddbmm", "einsum")  # may relate all positions of a list
 NORMALIZATIONS = ("batch_norm", "instance_norm")  # their arguments 3 and 5 are the running mean and the mode
 
 
@@ -283,7 +285,15 @@ class OperatorGraph(Layer):
     def _group_rows(self, x: Array) -> list[list[int]]:
         if self.scores_alone:
             return [[i] for i in range(len(x))]
-        return group_rows(x) if self.groups_by_length else []
+        if not self.pads_inputs:
+            return []
+        groups = group_rows(x) if self.groups_by_length else [list(range(len(x)))]
+        divide = partial(divide_rows, self.inputs, x, activations=self.cost[2], has_pairs=self._pairs_positions)
+        return [part for rows in groups for part in divide(rows)]
+
+    @cached_property
+    def _pairs_positions(self) -> bool:
+        return not self.steps or any(step.operator in PAIRING for step in self.steps)  # another runtime may hide them
 
     def _compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: TracedPass) -> list[Any]:
         """Run the steps on separate inputs, and record the new buffers in `trace`."""

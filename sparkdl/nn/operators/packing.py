@@ -17,6 +17,9 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.operators.program import Argument
 
+PASS_VALUES = 1 << 24  # activations in one inference pass over lists
+PAIR_VALUES = 16  # for each pair of positions, as in the scores of the attention heads
+
 
 def count_columns(argument: Argument) -> int:
     """Return the number of columns that an input takes."""
@@ -58,6 +61,24 @@ def group_rows(x: Array) -> list[list[int]]:
     for i, row in enumerate(x):
         groups.setdefault(tuple(len(cell) for cell in row if isinstance(cell, bytes)), []).append(i)
     return list(groups.values())
+
+
+def divide_rows(
+    arguments: Sequence[Argument], x: Array, rows: list[int], activations: int, *, has_pairs: bool
+) -> list[list[int]]:
+    """Divide some rows of x (N, width) into inference passes, whose memory does not grow with the lists' length.
+
+    `activations` counts the values of a row of the typical length. `has_pairs` adds a term that is quadratic in it.
+    """
+    size = 1
+    start = 0
+    for argument in arguments:
+        if argument.varying_axis is not None:
+            longest = int(measure_cells(argument, x[rows, start]).max(initial=1))
+            size = max(size, activations * longest // max(argument.shape[0], 1) + has_pairs * PAIR_VALUES * longest**2)
+        start += count_columns(argument)
+    step = max(1, PASS_VALUES // size)
+    return [rows[first : first + step] for first in range(0, len(rows), step)]
 
 
 def _pad_cells(argument: Argument, cells: Array, length: int) -> Array:

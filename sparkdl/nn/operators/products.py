@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -76,6 +76,7 @@ class _Product:
         is_channels_first: Whether images have the shape (N, C, H, W).
         scale: One factor, or one for each output.
         activation: The activation of an `Epilogue`.
+        is_matrix: Whether x is known to have two axes, so that the outputs are on PyTorch's channel axis.
     """
 
     W: Any
@@ -84,6 +85,7 @@ class _Product:
     is_channels_first: bool = False
     scale: Any = 1.0
     activation: str | None = None
+    is_matrix: bool = False
 
     def followed_by(self, scale: Any, shift: Any) -> _Product:
         """Return a copy that also multiplies the outputs by `scale` and then adds `shift`."""
@@ -133,6 +135,24 @@ class _PackedProduct:
         return apply_epilogue(self._conv.forward({"W": W, "b": bias}, x, Ctx(keep=False))[0], epilogue)
 
 
+def _bind_small_product(product: _Product) -> Callable[..., Array]:
+    """Return a function that computes a float product without a window in NumPy, which is fastest for a few rows."""
+    W = np.multiply(product.W, product.scale, dtype=product.W.dtype, order="C")
+    bias = np.full((1, W.shape[1]), product.bias, W.dtype)
+    zero = np.zeros((), W.dtype)
+    epilogue = Epilogue(None, product.activation)
+
+    def multiply(x: Array, residual: Any = None) -> Array:
+        y = np.asarray(x, W.dtype).dot(W) if x.ndim == 2 else np.matmul(x, W, dtype=W.dtype)
+        y += bias if x.ndim == 2 else bias[0]
+        y = y if residual is None else y + residual
+        if product.activation == "relu":
+            return np.maximum(y, zero, out=y)
+        return apply_epilogue(y, epilogue) if product.activation else y
+
+    return multiply
+
+
 def _choose_kernel(product: _Product) -> str:
     """Choose the kernel that computes a product: "int8", "packed", "depthwise", or "layer" for `Conv2D.forward`."""
     W, conv = product.W, product.conv
@@ -149,22 +169,31 @@ def _choose_kernel(product: _Product) -> str:
     return "layer" if has_winograd or has_fft or filters < MIN_PACKED_FILTERS or conv.algorithm != "auto" else "packed"
 
 
-def fuse_products(steps: Sequence[Step], results: Sequence[str], constants: Mapping[str, Any]) -> list[Step]:
+def fuse_products(
+    steps: Sequence[Step],
+    results: Sequence[str],
+    constants: Mapping[str, Any],
+    matrices: Iterable[str] = (),
+    *,
+    packs: bool = True,
+) -> list[Step]:
     """Fuse each convolution or linear step whose weights are constant with the element-wise steps that follow it.
 
-    Fusion stops at a value that has a second reader, or that is one of the graph's `results`.
+    Fusion stops at a value that has a second reader, or that is one of the graph's `results`. `matrices` names
+    the inputs with two axes. Without `packs`, only linear steps are fused, and NumPy computes them.
     """
     uses = Counter([*results, *(name for step in steps for name in iter_references(step.args))])
     # BatchNorm also returns its statistics, of which a product knows nothing.
     firsts = {step.args[0][1:] for step in steps if step.operator == "getitem" and step.args[1] == 0}
     fused: dict[str, Step] = {}
     products: dict[str, _Product] = {}
+    flat = set(matrices)
     for step in steps:
         fused[step.name] = step
         args = [constants.get(arg[1:], arg) if _is_reference(arg) else arg for arg in step.args]
-        if product := _find_product(step.operator, args):
+        if (product := _find_product(step.operator, args)) and (packs or not product.conv):
             fused[step.name] = Step(step.name, "call", step.args[:1])
-            products[step.name] = product
+            products[step.name] = replace(product, is_matrix=step.args[0][1:] in flat)
         elif step.operator != "batch_norm" or (uses[step.name] == 1 and step.name in firsts):
             for position in range(2 if step.operator in ("add", "add_into", "mul") else min(len(args), 1)):
                 name = step.args[position][1:] if _is_reference(step.args[position]) else ""
@@ -178,8 +207,11 @@ def fuse_products(steps: Sequence[Step], results: Sequence[str], constants: Mapp
                     fused[step.name] = Step(step.name, "call", (*inputs, *residual))
                     del fused[name], products[name]
                     break
+        if step.name in products and products[step.name].is_matrix and len(fused[step.name].args) == 1:
+            flat.add(step.name)
+    bind = _PackedProduct if packs else _bind_small_product
     return [
-        replace(step, args=(_PackedProduct(products[name]), *step.args)) if name in products else step
+        replace(step, args=(bind(products[name]), *step.args)) if name in products else step
         for name, step in fused.items()
     ]
 
@@ -221,7 +253,8 @@ def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual:
         return replace(product, activation=activation), False
     if has_residual:
         return None
-    if operator == "batch_norm" and product.conv and not args[4] and not any(iter_references(args)):
+    has_channels = product.conv or product.is_matrix
+    if operator == "batch_norm" and has_channels and not args[4] and not any(iter_references(args)):
         return _normalize(product, args[:4], args[6], "relu" if args[7] else None), False
     norm = layer.norm if isinstance(layer, _ActivatedBatchNorm) else layer
     if type(norm) is BatchNorm:

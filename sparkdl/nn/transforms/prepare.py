@@ -41,13 +41,16 @@ class _Prepared(Layer):
         raise AssertionError("A prepared network saves nothing for the backward pass.")
 
 
-def prepare_network(net: Layer, p: Params) -> Layer:
-    """Return a faster layer for scoring with the float32 parameters p, which must not change while it is in use."""
+def prepare_network(net: Layer, p: Params, *, packs: bool = True) -> Layer:
+    """Return a faster layer for scoring with the float32 parameters p, which must not change while it is in use.
+
+    Without `packs`, the layer suits a few rows: it has the least overhead, and needs no further kernels.
+    """
     if isinstance(net, OperatorGraph):
-        return _prepare_graph(net, p)
+        return _prepare_graph(net, p, packs)
     steps: list[Step] = []
-    result = _flatten(net, p, REFERENCE + "x", steps)[1:]
-    interpreter = Interpreter(fuse_products(steps, [result], {}), [result])
+    result = _flatten(net, p, REFERENCE + "x", steps, packs)[1:]
+    interpreter = Interpreter(fuse_products(steps, [result], {}, packs=packs), [result])
 
     def compute(x: Array, ctx: Ctx) -> Array:
         values = {"x": x}
@@ -57,7 +60,7 @@ def prepare_network(net: Layer, p: Params) -> Layer:
     return _Prepared(compute)
 
 
-def _prepare_graph(graph: OperatorGraph, p: Params) -> Layer:
+def _prepare_graph(graph: OperatorGraph, p: Params, packs: bool) -> Layer:
     """Optimize an imported graph for inference: precompute the steps that depend on no input, and fuse the others."""
     variables = graph._bind_variables(p, FLOAT32)
     constants = dict(variables)
@@ -73,19 +76,38 @@ def _prepare_graph(graph: OperatorGraph, p: Params) -> Layer:
             tree = ParamTree()
             for path, name in zip(step.args[2], iter_references(step.args[3]), strict=True):
                 tree.set_by_path(path, constants[name])
-            bound = BoundLayer(prepare_network(step.args[1], tree), tree)
+            bound = BoundLayer(prepare_network(step.args[1], tree, packs=packs), tree)
             steps.append(Step(step.name, "bound_layer", (step.args[0], bound)))
         else:
             steps.append(step)
-    steps = fuse_products(steps, results, constants)
+    matrices = [x.name for x in graph.inputs if len(x.shape) == 1]
+    steps = fuse_products(steps, results, constants, matrices, packs=packs)
     needed = {*results, *variables, *(name for step in steps for name in iter_references(step.args))}
     # A graph takes its precision from the first parameter.
     values = {"": np.zeros(0, FLOAT32)} | {name: value for name, value in constants.items() if name in needed}
     prepared = replace(graph, steps=steps, variables=(), training_steps=())
-    return _Prepared(lambda x, ctx: prepared.forward(values, x, ctx)[0])
+    if packs or not _is_plain(graph):
+        return _Prepared(lambda x, ctx: prepared.forward(values, x, ctx)[0])
+    interpreter = prepared._get_interpreter(False, frozenset())
+    source = graph.inputs[0]
+    out_shape = graph.out_shape(source.shape)
+
+    def compute(x: Array, ctx: Ctx) -> Array:
+        known = values | {source.name: x.reshape(-1, *source.shape).astype(FLOAT32, copy=False)}
+        interpreter.run(known, Run(ctx, FLOAT32))
+        return np.asarray(known[results[0]], graph.output_dtype or FLOAT32).reshape(len(x), *out_shape)
+
+    return _Prepared(compute)
 
 
-def _flatten(layer: Layer, p: Params, x: str, steps: list[Step]) -> str:
+def _is_plain(graph: OperatorGraph) -> bool:
+    """Return whether a graph maps one float array of a fixed shape to one output, always by the same steps."""
+    has_cases = graph.pads_inputs or graph.scores_alone or not all(branch.train for branch in graph.branches)
+    is_single = [x.dtype for x in graph.inputs] == ["float"] and len(graph.outputs) == 1
+    return is_single and not has_cases and not graph._is_random_in_evaluation
+
+
+def _flatten(layer: Layer, p: Params, x: str, steps: list[Step], packs: bool) -> str:
     """Append the steps that apply a layer to the reference x, and return the reference to the result."""
 
     def add(operator: str, *args: Any) -> str:
@@ -93,7 +115,7 @@ def _flatten(layer: Layer, p: Params, x: str, steps: list[Step]) -> str:
         return REFERENCE + steps[-1].name
 
     def apply(name: str, child: Layer, value: str) -> str:
-        return _flatten(child, p.get(name, {}), value, steps)
+        return _flatten(child, p.get(name, {}), value, steps, packs)
 
     def merge(how: str, xs: list[str]) -> str:
         if len(xs) == 2 and how in ("add", "multiply"):
@@ -125,5 +147,5 @@ def _flatten(layer: Layer, p: Params, x: str, steps: list[Step]) -> str:
     if type(layer) is ImageEncoder:
         layer = replace(layer, body=prepare_network(layer.body, p.get("body", {})))
     elif isinstance(layer, OperatorGraph):
-        layer = _prepare_graph(layer, p)
+        layer = _prepare_graph(layer, p, packs)
     return add("bound_layer", x, BoundLayer(layer, p))

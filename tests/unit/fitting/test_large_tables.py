@@ -249,7 +249,7 @@ def test_all_ways_of_scoring_agree(model, tmp_path):
     model.save(tmp_path / "model")
     np.testing.assert_array_equal(sparkdl.load(tmp_path / "model").predict(table), expected)
     for row, y in zip(table.to_pylist(), expected, strict=True):
-        assert model._row_encoder.encode(row) is not None
+        assert model._predictor.encoder.encode(row) is not None
         np.testing.assert_allclose(model.predict(row).ravel(), y, atol=1e-4)
     model.save_onnx(tmp_path / "model.onnx")
     np.testing.assert_allclose(predict_with_onnx(tmp_path / "model.onnx", table), expected, atol=1e-3)

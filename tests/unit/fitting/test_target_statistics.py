@@ -239,7 +239,7 @@ def test_all_ways_of_scoring_agree(model, tmp_path):
     np.testing.assert_allclose(model.quantized().predict(NEW), expected, atol=0.1)
     table = pa.table(NEW)
     for row, y in zip(table[:8].to_pylist(), expected, strict=False):
-        assert model._row_encoder.encode(row) is not None
+        assert model._predictor.encoder.encode(row) is not None
         np.testing.assert_allclose(model.predict(row).ravel(), y, atol=1e-5)
     model.save_onnx(tmp_path / "model.onnx")
     np.testing.assert_allclose(predict_with_onnx(tmp_path / "model.onnx", table), expected, atol=1e-4)

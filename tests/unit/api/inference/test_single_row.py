@@ -1,17 +1,20 @@
-"""Predicting on one dict gives the same bits and the same errors as the batch path."""
+"""Predicting on a small request gives the same bits and the same errors as the batch path."""
 
 from __future__ import annotations
 
 import pickle
-from datetime import date, datetime, timezone
+from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from pyspark.sql import Row
 
 import sparkdl
+from sparkdl.api.inference import predictor
+from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.data import Categories, Category, Number
 from sparkdl.errors import DataError
@@ -56,9 +59,9 @@ COLUMNS = [
 ]
 
 
-def predict_or_fail(model, rows):
+def predict_or_fail(model, rows, *, in_batches=False):
     try:
-        return model.predict(rows)
+        return model.scorer.predict(convert_prediction_input(rows, model.data)) if in_batches else model.predict(rows)
     except DataError as error:
         return str(error)
 
@@ -72,10 +75,52 @@ def test_one_dict_equals_the_batch_path(name, kind, values):
     assert RowEncoder(model.data).encode({name: typical[0], "big": 1}) is not None
     for value in [*typical, *values]:
         row = {name: value, "big": 1}
-        expected = predict_or_fail(model, pd.DataFrame([row], dtype=object))
+        expected = predict_or_fail(model, pd.DataFrame([row], dtype=object), in_batches=True)
         for _ in range(2):  # the second call may be cached
             np.testing.assert_equal(predict_or_fail(model, row), expected, err_msg=repr(value))
+        for other in (typical[0], None):
+            rows = [{name: other, "big": 0}, row]
+            for request in (rows, pd.DataFrame(rows, dtype=object)):
+                expected = predict_or_fail(model, request, in_batches=True)
+                np.testing.assert_equal(predict_or_fail(model, request), expected, err_msg=repr(rows))
     assert "not in the data" in predict_or_fail(pickle.loads(pickle.dumps(model)), {"big": 1})
+
+
+@pytest.fixture(scope="module")
+def table_model():
+    data = {"features": ["x", "shop", "size", "up", "when"]}
+    return fit_quickly(ROWS, "amount", data, net={"name": "mlp", "hidden": [8]}, loss="mse", training={"epochs": 1})
+
+
+@pytest.mark.parametrize(
+    "convert",
+    [
+        lambda rows: rows,
+        lambda rows: rows.astype({"shop": "category", "size": "Int64"}),
+        lambda rows: rows.to_dict("records"),
+        lambda rows: rows.to_dict("list"),
+        pa.Table.from_pandas,
+    ],
+)
+def test_small_requests_skip_the_batch_path(table_model, monkeypatch, convert):
+    request = convert(ROWS[:30])
+    expected = predict_or_fail(table_model, request, in_batches=True)
+    monkeypatch.setattr(predictor, "convert_prediction_input", lambda *_: pytest.fail("the batch path was taken"))
+    for _ in range(3):  # the values are new, preloaded and cached
+        np.testing.assert_allclose(table_model.predict(request), expected, rtol=1e-6)
+
+
+def test_times_of_a_request_keep_their_zones(table_model):
+    zones = (timezone.utc, timezone(timedelta(hours=5)))
+    rows = [ROWS.iloc[0].to_dict() | {"when": datetime(2024, 2, 3, tzinfo=zone)} for zone in zones]
+    np.testing.assert_equal(table_model.predict(rows), predict_or_fail(table_model, rows, in_batches=True))
+
+
+def test_small_requests_warn_of_unseen_categories_and_empty_columns(table_model, caplog):
+    table_model.predict(ROWS[:2].assign(shop=[ROWS.shop[0], "new"]))
+    assert "'shop' 50.0%" in caplog.text
+    table_model.predict(ROWS[:20].assign(x=np.nan))
+    assert "'x' have no value" in caplog.text
 
 
 @pytest.mark.long
@@ -85,7 +130,7 @@ def test_single_rows_supply_the_fields_of_structs() -> None:
     spec = sparkdl.DataSpec(["order.amount", "order.kind"], "y")
     model = sparkdl.fit(rows, "mlp", spec, training={"epochs": 1}, workers=1)
     expected = model.predict({"order.amount": [0.25, None], "order.kind": ["b", None]})
-    assert model._row_encoder.encode({"order": orders[1]}) is not None
+    assert model._predictor.encoder.encode({"order": orders[1]}) is not None
     for order, position in ((orders[1], 0), (Row(**orders[1]), 0), (None, 1)):
         for row in ({"order": order}, Row(order=order), [Row(order=order)], pd.DataFrame([{"order": order}])):
             np.testing.assert_allclose(model.predict(row)[0], expected[position], atol=1e-6)

@@ -1,0 +1,60 @@
+"""Prediction in this process, for any input of `TrainedModel.predict`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from sparkdl._base.inputs import concatenate_padded
+from sparkdl._base.typing import Array
+from sparkdl.api.inference.inputs import convert_prediction_input
+from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
+from sparkdl.api.inference.single_row import RowEncoder
+from sparkdl.nn.losses.graph import has_choices
+
+if TYPE_CHECKING:
+    from sparkdl.api.inference.inputs import Features
+
+
+class Predictor:
+    """Scores a small request directly, and any other input in chunks. Threads may share an instance."""
+
+    def __init__(self, scorer: Scorer) -> None:
+        self._scorer = scorer
+        self._has_steps = scorer.data.spec.has_steps
+        self.encoder = RowEncoder(scorer.data, self._log_unseen)
+
+    def predict(self, x: Features) -> Array:
+        """Return the probabilities or values of all rows."""
+        chunks = list(self._predict_chunks(x))
+        return chunks[0] if len(chunks) == 1 else concatenate_padded(chunks, np.nan)
+
+    def predict_labels(self, x: Features) -> Array:
+        """Return the labels, and keep the probabilities of only one chunk at a time."""
+        scorer = self._scorer
+        # Tags depend on the words of their rows, and the probabilities of an SVM do not give its labels.
+        if scorer.data.spec.label_position or has_choices(scorer.model.loss):
+            return scorer.predict_labels(convert_prediction_input(x, scorer.data))
+        return np.concatenate(list(map(scorer.decode_labels, self._predict_chunks(x))))
+
+    def predict_top_k(self, x: Features, k: int) -> tuple[Array, Array]:
+        """Return the k best labels and their probabilities, and keep the others of only one chunk at a time."""
+        labels, probabilities = zip(*(self._scorer.select_top_k(y, k) for y in self._predict_chunks(x)), strict=True)
+        return np.concatenate(labels), np.concatenate(probabilities)
+
+    def _predict_chunks(self, x: Features) -> Iterable[Array]:
+        scorer = self._scorer
+        if self._has_steps:
+            rows = convert_prediction_input(x, scorer.data)
+            return [scorer.predict(rows) if isinstance(rows, np.ndarray) else scorer.predict_steps(rows)]
+        encoded = None if isinstance(x, np.ndarray) else self.encoder.encode(x)
+        if encoded is None:
+            return scorer.apply_to_chunks(scorer.predict_decoded, convert_prediction_input(x, scorer.data))
+        step = scorer.max_rows_per_chunk
+        return (scorer.predict_decoded(encoded[start : start + step]) for start in range(0, len(encoded), step))
+
+    def _log_unseen(self, x: Array) -> None:
+        masks = self._scorer.find_unseen_categories(x)
+        log_unseen_categories({name: np.count_nonzero(mask) for name, mask in masks.items()}, len(x))
