@@ -20,7 +20,7 @@ from sparkdl._base.resources import available_memory
 from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.emitter import has_avx512
-from sparkdl.compiled.precision import PRECISIONS, Precision, use_precision
+from sparkdl.compiled.precision import PRECISIONS, Precision, use_precision, uses_bfloat16
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._raw_inputs import RawInputCheck
 from sparkdl.nn.containers.sequential import Sequential, iter_layers, run_backward, run_forward
@@ -34,6 +34,7 @@ from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.memory import require_memory
 from sparkdl.nn.preparation import Preparation
 from sparkdl.nn.step_plan import StepPlan
+from sparkdl.nn.table_scoring import MIN_ROWS, TableScorer
 from sparkdl.ops.packed_weights import PackedWeights
 
 Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
@@ -216,6 +217,10 @@ class Model:
     def _preparation(self) -> Preparation:
         return Preparation(self.net, self.in_shape)
 
+    @cached_property
+    def _table_scorer(self) -> TableScorer | None:
+        return None if self.constants else TableScorer.match(self.net)
+
     def predict_raw(self, params: Array, x: Array, *, prepare: bool = False) -> Array:
         """Run the network in evaluation mode.
 
@@ -224,7 +229,7 @@ class Model:
             x: Inputs of shape (N, *in_shape).
             prepare: Whether to optimize a convolutional or imported network for repeated calls, by folding BatchNorm,
                 fusing activations and keeping a rearranged copy of the weights. The copy is rebuilt if `params` change.
-                The outputs differ only by rounding.
+                A `tabular` network computes repeated values of a batch once. The outputs differ only by rounding.
 
         Returns:
             The raw outputs (N, *out_shape), such as logits, in the dtype of `params`.
@@ -234,6 +239,10 @@ class Model:
         """
         self._check_input(x)
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
+        if prepare and len(x) >= MIN_ROWS and params.dtype == np.float32 and self._table_scorer is not None:
+            with self.use_arithmetic():
+                if not uses_bfloat16(params.dtype):
+                    return self._table_scorer.score(p, x).reshape(len(x), *self.out_shape)
         step = self.choose_inference_batch_size(params.dtype)
         starts = range(0, len(x), step)
         weights = (params, *(self.constants or {}).values())

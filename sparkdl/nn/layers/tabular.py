@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -151,6 +151,30 @@ class TableEmbedding(Layer):
                 samples, entries = np.nonzero(index)
                 embed_grad(g[name]["E"], index[samples, entries], dy[samples, outputs])
         return np.zeros(x.shape, dy.dtype) if ctx.dx else dy
+
+    def locate_output(self, column: int) -> slice:
+        """Return where the column with this index is in an output row.
+
+        :meta private:
+        """
+        return self._columns[column].outputs
+
+    def embed_some_columns(self, p: Params, x: Array, chosen: Collection[int]) -> tuple[Array, Array]:
+        """Embed only the columns with these indices. Return the embeddings and their positions in an output row.
+
+        :meta private:
+        """
+        if not chosen:
+            return x[:, :0], np.arange(0)
+        if len(chosen) == len(self.inputs):
+            return self.forward(p, x, Ctx(keep=False))[0], np.arange(self._columns[-1].outputs.stop)
+        layouts = [self._columns[j] for j in sorted(chosen)]
+        if self._binned_columns:
+            is_chosen = np.array([j in chosen for j, column in enumerate(self.inputs) if column.bins])
+            p = {**p, NUMBERS: {name: array[is_chosen] for name, array in p[NUMBERS].items()}}
+        columns, _, inputs, outputs = zip(*layouts, strict=True)
+        y, _ = replace(self, inputs=columns).forward(p, x.take(np.r_[inputs], axis=1), Ctx(keep=False))
+        return y, np.r_[outputs]
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {f"{name}/E": range(at.start, at.stop) for column, name, at, _ in self._columns if column.size}

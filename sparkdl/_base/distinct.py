@@ -1,0 +1,27 @@
+"""The distinct rows of a matrix, for work that need not be repeated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._base.typing import Array
+
+
+def find_distinct_rows(x: Array) -> tuple[Array, Array]:
+    """Return a position of each bitwise distinct row of x (N, width), and the index (N,) of each row among those."""
+    buffers = [None, pa.py_buffer(np.ascontiguousarray(x))]
+    size = x.shape[1] * x.itemsize
+    rows = pa.Array.from_buffers(pa.int64() if size == 8 else pa.binary(size), len(x), buffers).dictionary_encode()
+    index = rows.indices.to_numpy()
+    positions = np.empty(len(rows.dictionary), np.intp)
+    positions[index] = np.arange(len(x))
+    return positions, index
+
+
+def apply_to_distinct_rows(function: Callable[[Array], Array], x: Array) -> Array:
+    """Return `function(x)` for a function that maps each row of x (N, width) by itself."""
+    positions, index = find_distinct_rows(x)
+    return function(x) if len(positions) == len(x) else function(x.take(positions, axis=0)).take(index, axis=0)
