@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.distinct import apply_to_distinct_rows
 from sparkdl._base.limits import MAX_REPEATS, check_limit
 from sparkdl._base.text import format_suggestion
 from sparkdl._base.typing import Array, Label
@@ -31,6 +32,7 @@ __all__ = ["Attributions"]
 
 PERMUTATIONS = 16
 MAX_FEATURES = 2000  # time and memory per row grow with the square of the number of features
+MAX_MIXED_VALUES = 1 << 19  # of the inputs that are scored at once
 
 
 @dataclass(frozen=True, eq=False)
@@ -103,19 +105,22 @@ class Explainer:
         if self.terms is not None:
             return np.column_stack([self.terms(scorer._run_network(x)), np.zeros(len(x))])
         count = len(self.features)
-        step = max(1, scorer.max_rows_per_chunk // (count + 1))
+        most = min(scorer.max_rows_per_chunk, MAX_MIXED_VALUES // x.shape[1])
+        paths = max(1, most // (count + 1))  # from the baseline to a row, scored at once
+        step = max(1, paths // len(self.ranks))
         result = np.zeros((len(x), count + 1))
         owners = map_inputs_to_features(scorer.data, self.features)
         for start in range(0, len(x), step):
             rows = x[start : start + step]
-            sums = result[start : start + step]
             output = scorer.predict_preprocessed(rows).argmax(axis=1) if self.output is None else self.output
-            for rank in self.ranks:
-                from_row = rank[owners] < np.arange(count + 1)[:, None]  # (F + 1, width)
-                mixed = np.where(from_row, rows[:, None], self.baseline).reshape(-1, x.shape[1])
-                y = scorer.predict_preprocessed(refresh_statistics(scorer.data, mixed))
-                path = y.reshape(len(rows), count + 1, -1)[np.arange(len(rows)), :, output].astype(np.float64)
-                sums += np.column_stack([np.diff(path)[:, rank], path[:, 0]])
+            for ranks in np.split(self.ranks, range(paths, len(self.ranks), paths)):
+                from_row = ranks[:, None, owners] < np.arange(count + 1)[:, None]  # (P, F + 1, width)
+                mixed = np.where(from_row, rows[:, None, None], self.baseline).reshape(-1, x.shape[1])
+                # Paths share their ends, and stand still where a row has the baseline's value.
+                y = apply_to_distinct_rows(scorer.predict_preprocessed, refresh_statistics(scorer.data, mixed))
+                y = y.reshape(len(rows), len(ranks), count + 1, -1)[np.arange(len(rows)), :, :, output]
+                changes = np.take_along_axis(np.diff(y.astype(np.float64)), ranks[None], axis=2)
+                result[start : start + step] += np.dstack([changes, y[:, :, 0]]).sum(axis=1)
         return result / len(self.ranks)
 
 

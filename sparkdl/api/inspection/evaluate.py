@@ -22,6 +22,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError, InvalidRowError
+from sparkdl.nn.table_scoring import MAX_ROWS, TableScorer
 from sparkdl.strategies.copies import has_clusters
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
@@ -106,7 +107,9 @@ def _sum_over_examples(
             stack.callback(shards.delete)
         shared = stack.enter_context(backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)))
         depth = choose_tree_depth(len(shards.handles), 8 * max_size, backend.max_result_bytes)
-        evaluate_shard = functools.partial(_evaluate_data_shard, shared, classes)
+        # A shuffle, for which copies are separated, depends on the size of its batch.
+        least_rows = MAX_ROWS if TableScorer.match(scorer.model.net) and not separates_copies else 1
+        evaluate_shard = functools.partial(_evaluate_data_shard, shared, classes, least_rows)
         total = backend.tree_aggregate(shards, evaluate_shard, PartialResult.add_in_place, depth)
     sums, counts = np.split(total.metrics, [-2 - len(scorer.categorical_input_slices)])
     rows, unseen_rows, *unseen = map(int, counts)
@@ -145,7 +148,7 @@ def _report_unseen_labels(training_labels: LabelMap, example: Label, unseen_rows
 
 
 def _evaluate_data_shard(
-    broadcast: BroadcastRef[tuple[Scorer, ShardReducer]], num_classes: int, shard: ShardHandle
+    broadcast: BroadcastRef[tuple[Scorer, ShardReducer]], num_classes: int, least_rows: int, shard: ShardHandle
 ) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
     scorer, reducer = broadcast.value
@@ -153,7 +156,8 @@ def _evaluate_data_shard(
     counts = np.zeros(2 + len(scorer.categorical_input_slices))
 
     def read_batches() -> Batches:
-        most = min(scorer.max_rows_per_chunk, scorer.model.choose_inference_batch_size(scorer.params.dtype))
+        wanted = max(least_rows, scorer.model.choose_inference_batch_size(scorer.params.dtype))
+        most = min(scorer.max_rows_per_chunk, wanted)
         for x, y, w in reader.iter_training_batches(scorer.model.loss.compared_rows or most):
             unseen = (y.reshape(len(y), -1).max(axis=1) >= num_classes).sum() if num_classes else 0
             counts[:] += [len(y), unseen, *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 import os
 import statistics
@@ -22,6 +21,7 @@ from sparkdl.api.inspection.attributions import map_features_to_input_slices, ma
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.nn.table_scoring import MAX_ROWS
 from sparkdl.storage.figures import save_figure
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction
@@ -144,19 +144,29 @@ def _sum_metrics_with_shuffled_features(
     The sums for the unchanged rows come first, followed by those for each shuffle of each feature.
     """
     acc = np.zeros((1 + len(columns) * repeats, metrics.accumulator_size))
+    shuffles = [at for at in columns for _ in range(repeats)]
+    predict = functools.partial(scorer.model.predict_raw, scorer.params, prepare=True)
     seen = 0
     quota = math.ceil(rows / len(scorer.data.train_counts))
     for x, y, w in batches:
         x = x[: quota - seen]
         y = y[: quota - seen]
         w = None if w is None else w[: quota - seen]
-        metrics.update(acc[0], scorer.model.predict_raw(scorer.params, x, prepare=True), y, w)
+        z = predict(x)
+        metrics.update(acc[0], z, y, w)
         rng = np.random.default_rng((seed, shard, seen))
-        for i, (at, _) in enumerate(itertools.product(columns, range(repeats))):
-            shuffled = x.copy()
-            shuffled[:, at] = x[rng.permutation(len(x))[:, None], at]
-            refresh_statistics(scorer.data, shuffled)
-            metrics.update(acc[1 + i], scorer.model.predict_raw(scorer.params, shuffled, prepare=True), y, w)
+        step = max(1, min(MAX_ROWS, scorer.max_rows_per_chunk // 4) // len(x))  # shuffles that are scored together
+        for start in range(0, len(shuffles), step):
+            group = shuffles[start : start + step]
+            shuffled = np.tile(x, (len(group), 1, 1))
+            for copy, at in zip(shuffled, group, strict=True):
+                copy[:, at] = x[rng.permutation(len(x))[:, None], at]
+                refresh_statistics(scorer.data, copy)
+            outputs = np.repeat(z[None], len(group), axis=0)
+            is_changed = (shuffled != x).any(axis=2) | scorer.model.net.has_varying_outputs  # which pads to a batch
+            outputs[is_changed] = predict(shuffled[is_changed])
+            for i, output in enumerate(outputs, 1 + start):
+                metrics.update(acc[i], output, y, w)
         seen += len(x)
         if seen >= quota:
             break

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.errors import ConfigError
 from tests.support.task_rows import FEATURES, fit_quickly, make_rows
 
@@ -73,3 +74,19 @@ def test_skipped_rows_are_nan_and_no_rows_are_allowed(model):
 def test_invalid_arguments_are_rejected(model, options, message):
     with pytest.raises(ConfigError, match=message):
         model.explain(ROWS, **options)
+
+
+def test_each_distinct_row_is_scored_once(model, monkeypatch):
+    batches, predict = [], Scorer.predict_preprocessed
+    monkeypatch.setattr(Scorer, "predict_preprocessed", lambda self, x: batches.append(x) or predict(self, x))
+    model.explain([{"x": -1.0, "size": 5, "shop": "b"}] * 3, baseline=BASELINE, target="mid")
+    assert sum(map(len, batches)) == 2**2  # the subsets of the features that differ from the baseline
+
+
+@pytest.mark.parametrize("rows", [1, 9, 50])
+def test_attributions_do_not_depend_on_the_chunk_size(model, monkeypatch, rows):
+    expected = model.explain(ROWS[:5])
+    monkeypatch.setattr(Scorer, "max_rows_per_chunk", rows)
+    result = model.explain(ROWS[:5])
+    np.testing.assert_allclose(result.values, expected.values, atol=1e-6)
+    np.testing.assert_allclose(result.baseline, expected.baseline, atol=1e-6)

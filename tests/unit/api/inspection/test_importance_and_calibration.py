@@ -146,3 +146,12 @@ def test_plots_draw_user_text_literally(text: str, tmp_path: Path) -> None:
         with matplotlib.rc_context({"svg.fonttype": "none"}):
             result.plot(tmp_path / "plot.svg")
         assert text.split("\t")[0] in (tmp_path / "plot.svg").read_text()
+
+
+def test_importance_scores_only_the_rows_that_a_shuffle_changes(linear_rows: pa.Table, monkeypatch: Any) -> None:
+    model = create_linear_model(linear_rows, nn.MSE(), 1, [1, 3, 0, 0])
+    data = linear_rows[:100].set_column(2, "c", pa.array([1.0] * 100))
+    counts, predict = [], nn.Model.predict_raw
+    monkeypatch.setattr(nn.Model, "predict_raw", lambda *a, **k: counts.append(len(a[2])) or predict(*a, **k))
+    assert model.importance(data, repeats=3, workers=1).columns["c"] == [0, 0, 0]
+    assert 600 < sum(counts) <= 700
