@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
-import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property, partial
@@ -20,7 +18,7 @@ from sparkdl._base.fields import check_choice
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.custom_code import has_custom_code
-from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
+from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.open_columns import bind_columns, binds_columns
@@ -29,47 +27,32 @@ from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
+from sparkdl.api.model_files import is_occupied_by_non_model, is_onnx_file, restore_fields, write_model_folder
 from sparkdl.api.registries import EXPORTERS
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
-from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.frames import convert_frame, convert_like, is_spark_frame
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.text.encoders import (
     encoders_to_tensors,
     quantize_frozen_encoders,
-    restore_encoders,
     set_encoder_precision,
     set_generation_options,
 )
-from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
-from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError, reraise_as
+from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_to_json
+from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.quantize import quantize_model
-from sparkdl.storage.location import METRICS_FILE, REPORT_FILE
-from sparkdl.storage.markers import INNER_STAGING, SYSTEM_FILE
-from sparkdl.storage.outputs import require_replaceable_file, write_file
-from sparkdl.storage.records import has_json_keys, is_metrics_file, stringify_non_finite
-from sparkdl.storage.staging import recover
+from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks import OutputColumns, Task
 from sparkdl.tasks.lifecycle import Network
-from sparkdl.tasks.registry import attach_task, find_named_task, get_task, require_task
+from sparkdl.tasks.registry import get_task, require_task
 from sparkdl.train import History, Metric
-from sparkdl.train.checkpoint.model_io import (
-    FILES,
-    ModelState,
-    deserialize_model_files,
-    load_model,
-    save_model,
-    serialize_model_files,
-)
-from sparkdl.train.checkpoint.warm_start import ENCODERS
+from sparkdl.train.checkpoint.model_io import ModelState, deserialize_model_files, load_model, serialize_model_files
 from sparkdl.train.profiling.profile import Profile
 
 # Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
@@ -894,14 +877,18 @@ class TrainedModel:
         identify(path).require_outside_tables()
         if overwrite and is_occupied_by_non_model(path):
             raise ConfigError(f"{path} exists and is not a model. Choose a new folder, such as {path}/model.")
-        write_model_folder(self, path, overwrite)
+        write_model_folder(self.saved_state, path, overwrite)
 
     def serialize_to_files(self) -> dict[str, bytes]:
         """Serialize the model in memory, as a mapping from file name to the bytes that `save` would write."""
-        return serialize_model_files(self._serializable_state)
+        return serialize_model_files(self.saved_state)
 
     @property
-    def _serializable_state(self) -> ModelState:
+    def saved_state(self) -> ModelState:
+        """Everything that a saved model stores.
+
+        :meta private:
+        """
         data = self.data.to_json()
         encoders = encoders_to_tensors(self.data) | self.bound_task.to_tensors()
         if isinstance(self.model.net, RuntimeGraph):
@@ -965,7 +952,7 @@ class TrainedModel:
             ConfigError: If sparkdl did not write an existing file, and `overwrite` is false.
             ValueError: If a layer, the loss or a hashed column has no ONNX equivalent.
         """
-        from sparkdl.api.inference.onnx_export import export_with_sidecar
+        from sparkdl.api.inference.onnx_export import write_onnx_files
 
         if self.scorer.has_custom_decoder:
             raise ConfigError(
@@ -973,15 +960,7 @@ class TrainedModel:
                 "or compute the prediction in the network's last layers."
             )
         layered = self.to_layers("save_onnx")
-        check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
-        path = os.fspath(path)
-        files = resolve_output_filesystem(path)
-        consent: dict[str, Any] = {"overwrite": overwrite, "option": "overwrite=True"}
-        require_replaceable_file(files, path, _is_onnx_export, **consent)
-        require_replaceable_file(files, f"{path}.json", _is_onnx_sidecar, **consent)
-        proto, sidecar = export_with_sidecar(layered.model, layered.params, self.scorer.data, input_dtype)
-        write_file(files, path, proto.SerializeToString(), _is_onnx_export, **consent)
-        write_file(files, f"{path}.json", json.dumps(sidecar, indent=1).encode(), _is_onnx_sidecar, **consent)
+        write_onnx_files(layered.model, layered.params, self.scorer.data, os.fspath(path), input_dtype, overwrite)
 
     def to_layers(self, method: str) -> TrainedModel:
         """Return a model of sparkdl's layers that predicts the same."""
@@ -1099,7 +1078,7 @@ class TrainedModel:
 
 def _unpickle(contents: Mapping[str, bytes], unsaved: Mapping[str, Any]) -> TrainedModel:
     """Rebuild a pickled model. Pickles refer to this function by module and name, so it must not move."""
-    return replace(_restore_model(deserialize_model_files(contents), "the pickle"), **unsaved)
+    return TrainedModel(**restore_fields(deserialize_model_files(contents), "the pickle"), **unsaved)
 
 
 def load(
@@ -1132,102 +1111,4 @@ def load(
     path = resolve_read_path(os.fspath(path))
     if is_onnx_file(path):
         raise ModelFormatError(f"load takes a saved model's folder; got {path}. Call sparkdl.from_pretrained(path).")
-    return _restore_model(load_model(resolve_filesystem(path), path, layers, losses), path)
-
-
-def _restore_model(state: ModelState, path: str) -> TrainedModel:
-    """Build a model from the contents of its folder. `path` names the folder in error messages."""
-    info = restore_encoders(parse_data_info(state.data, path), state.encoders)
-    metrics = state.metrics
-    if (task := find_named_task(info.spec)) is not None:
-        info = replace(info, spec=attach_task(info.spec, task.with_arrays(state.encoders)))
-        metrics = task.restore_metrics(metrics, state.model.loss)
-    model = state.model
-    if isinstance(model.net, RuntimeGraph):
-        model.net.with_arrays(state.encoders)
-    with reraise_as(ModelFormatError, f"The model in {path} does not match its stored data description", ValueError):
-        get_task(info, model.loss).check_output_shape(model.loss, model.out_shape, info)
-        if info.shape != model.in_shape:
-            raise InvalidValueError(f"the network expects shape {model.in_shape}, but the features have {info.shape}")
-    try:
-        verdict = None if state.verdict is None else Verdict._from_json(state.verdict)
-        settings = None if state.settings is None else settings_from_json(state.settings)
-    except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as e:
-        raise ModelFormatError(
-            f"The settings or the verdict stored in {path} cannot be read: {type(e).__name__}: {e}"
-        ) from e
-    return TrainedModel(
-        model,
-        state.params,
-        info,
-        metrics,
-        state.history,
-        saved_epoch=state.saved_epoch,
-        verdict=verdict,
-        settings=settings,
-    )
-
-
-def is_onnx_file(path: str) -> bool:
-    """Return whether a path has the extension of ONNX files, and is not a folder."""
-    return path.lower().endswith(".onnx") and not identify(resolve_read_path(path)).entries
-
-
-def parse_data_info(data: Any, path: str) -> DataInfo:
-    """Parse the description of the training data (columns, classes, preprocessing) saved with a model or checkpoint.
-
-    Raise ModelFormatError if the description is corrupt.
-    """
-    try:
-        info = DataInfo.from_json(data)
-        if (task := find_named_task(info.spec)) is not None:
-            info = replace(info, spec=attach_task(info.spec, task.from_json(data.get("task"))))
-        preprocess = info.preprocess
-        mean = preprocess.mean if isinstance(preprocess, Preprocess) else None
-        if mean is not None and np.broadcast_shapes(mean.shape, info.shape) != info.shape:
-            raise InvalidValueError(
-                f"the stored feature mean of shape {mean.shape} must broadcast to the sample shape {info.shape}"
-            )
-        with np.errstate(all="ignore"):  # a dummy row exposes stored values of the wrong type
-            if isinstance(preprocess, TableEncoder):
-                preprocess(np.zeros(1, build_record_dtype(preprocess.columns)))
-            else:
-                preprocess(np.zeros((1, *info.shape), np.float32))
-    except Exception as e:  # corrupt JSON can cause any exception in the constructors
-        raise ModelFormatError(f"The data description stored in {path} cannot be read: {type(e).__name__}: {e}") from e
-    return info
-
-
-def _is_onnx_export(content: bytes) -> bool:
-    return content.startswith(b"\x12\x07sparkdl", 2)  # the field producer_name, after ir_version
-
-
-def _is_onnx_sidecar(content: bytes) -> bool:
-    return has_json_keys(content, "inputs", "classes", "missing_markers")
-
-
-def is_occupied_by_non_model(path: str, allowed_names: Collection[str] = ()) -> bool:
-    """Return whether `path` is a file, or a folder with no model but with entries other than `allowed_names`."""
-    recover(resolve_filesystem(path), path)
-    location = identify(path)
-    if location.entries is None:
-        return location.files.exists(path)
-    if location.is_model:
-        return False
-    names = {name for name in location.entries if not re.fullmatch(f"{SYSTEM_FILE}|{INNER_STAGING}", name)}
-    known = {*FILES, ENCODERS, *allowed_names, ".gitkeep", "lost+found"}
-    hidden_prefixes = tuple(f".{name}." for name in known)  # checksums and temporary files
-    return any(not name.startswith(hidden_prefixes) for name in names - known)
-
-
-def write_model_folder(model: TrainedModel, path: str, overwrite: bool) -> None:
-    """Save a model. `overwrite` replaces the earlier model, and deletes the report and the metrics that describe it."""
-    files = resolve_filesystem(path)
-
-    def describes_model(name: str) -> bool:
-        from sparkdl.api.inspection.report import is_report
-
-        is_own = {REPORT_FILE: is_report, METRICS_FILE: is_metrics_file}.get(name)
-        return is_own is not None and is_own(files.read_bytes(f"{path.rstrip('/')}/{name}"))
-
-    save_model(files, path, model._serializable_state, overwrite, is_extra=describes_model)
+    return TrainedModel(**restore_fields(load_model(resolve_filesystem(path), path, layers, losses), path))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
-from sparkdl.api.model import is_onnx_file
+from sparkdl.api.model_files import is_onnx_file
 from sparkdl.cli.command import parse_columns
 from sparkdl.data import DataFiles
 from sparkdl.errors import ConfigError

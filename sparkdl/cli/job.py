@@ -13,7 +13,8 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.stopping import get_stop_request, use_stop_request
 from sparkdl._base.versions import create_dataframe
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
-from sparkdl.api.model import TrainedModel, parse_data_info
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.model_files import parse_data_info
 from sparkdl.cli._tracking import create_trackers, log_results
 from sparkdl.cli.saving import (
     check_model_can_be_saved,

@@ -17,7 +17,8 @@ from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.api.inspection.report import is_report
 from sparkdl.api.inspection.shareable import build_shareable_report
-from sparkdl.api.model import TrainedModel, is_occupied_by_non_model, write_model_folder
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.model_files import is_occupied_by_non_model, write_model_folder
 from sparkdl.cli._output_files import check_output_file, is_replaceable
 from sparkdl.config.sections import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError, reraise_as
@@ -112,7 +113,8 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
         TrainingError: If a fallback location was used. The message names it.
     """
     try:
-        write_model_folder(model, path, overwrite)  # checked before training; it may now hold this job's checkpoints
+        # The path was checked before training. It may now hold this job's checkpoints.
+        write_model_folder(model.saved_state, path, overwrite)
     except Exception as e:
         folder, name = posixpath.split(f"{path.rstrip('/')}-{secrets.token_hex(4)}")
         local = (tempfile.gettempdir(), os.path.expanduser("~"), os.getcwd())

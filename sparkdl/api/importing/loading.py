@@ -11,7 +11,8 @@ from typing import Any, Literal
 from sparkdl._base.hints import OTHER_WAY
 from sparkdl._base.typing import Label
 from sparkdl.api.inference.open_columns import OPEN
-from sparkdl.api.model import TrainedModel, is_onnx_file
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.model_files import is_onnx_file
 from sparkdl.api.registries import EXPORTERS, LOADERS
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,7 +10,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.fields import check_choice
 from sparkdl._base.typing import Array, Shape
+from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.api.inference._onnx_statistics import describe_time_inputs, emit_target_statistics, list_exported_features
 from sparkdl.api.inference.inputs import build_crop_matrices
 from sparkdl.data import DataInfo
@@ -37,11 +40,33 @@ from sparkdl.nn.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOu
 from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
 from sparkdl.nn.onnx.write import emit_network
 from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
+from sparkdl.storage.outputs import require_replaceable_file, write_file
+from sparkdl.storage.records import has_json_keys
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 
 FORMAT_VERSION = 1  # of the sidecar
 ELEMENT_TYPES = {"float32": FLOAT, "int64": INT64, "float64": DOUBLE}
+
+
+def write_onnx_files(model: Model, params: Array, data: DataInfo, path: str, input_dtype: str, overwrite: bool) -> None:
+    """Write the ONNX file and its sidecar, as `TrainedModel.save_onnx` describes."""
+    check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
+    files = resolve_output_filesystem(path)
+    consent: dict[str, Any] = {"overwrite": overwrite, "option": "overwrite=True"}
+    require_replaceable_file(files, path, _is_onnx_export, **consent)
+    require_replaceable_file(files, f"{path}.json", _is_onnx_sidecar, **consent)
+    proto, sidecar = export_with_sidecar(model, params, data, input_dtype)
+    write_file(files, path, proto.SerializeToString(), _is_onnx_export, **consent)
+    write_file(files, f"{path}.json", json.dumps(sidecar, indent=1).encode(), _is_onnx_sidecar, **consent)
+
+
+def _is_onnx_export(content: bytes) -> bool:
+    return content.startswith(b"\x12\x07sparkdl", 2)  # the field producer_name, after ir_version
+
+
+def _is_onnx_sidecar(content: bytes) -> bool:
+    return has_json_keys(content, "inputs", "classes", "missing_markers")
 
 
 def export_with_sidecar(model: Model, params: Array, data: DataInfo, input_dtype: str) -> tuple[Any, dict[str, Any]]:

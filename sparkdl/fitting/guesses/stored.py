@@ -9,7 +9,8 @@ from typing import Any
 from sparkdl._base.omissions import apply_defaults
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
-from sparkdl.api.model import TrainedModel, load, parse_data_info
+from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.model_files import parse_data_info
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import CheckpointConfig
 from sparkdl.config.settings import flatten_settings

@@ -20,7 +20,8 @@ from sparkdl._base.logs import inform, question
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.typing import Array
 from sparkdl.api.filesystem import resolve_read_path
-from sparkdl.api.model import TrainedModel, parse_data_info
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.model_files import parse_data_info
 from sparkdl.backends import Backend
 from sparkdl.config.settings import (
     RUN,
@@ -502,7 +503,7 @@ def _extract_weights(model: TrainedModel) -> SavedWeights:
     """Return a copy of the weights and their description, as if they were read from the model's folder."""
     if export_int8_tensors(model.model):
         raise ConfigError("weights must be floats; got a quantized model. Start from the unquantized model.")
-    state = model._serializable_state
+    state = model.saved_state
     raw = serialize_weights(state)
     try:
         net = encode(state.model.net)

@@ -11,7 +11,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from sparkdl.api.model import TrainedModel, parse_data_info
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.model_files import parse_data_info
 from sparkdl.data import DataInfo
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.nn.bags import BAG_PREFIX, name_bag_parameter

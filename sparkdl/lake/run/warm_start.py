@@ -14,7 +14,8 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
-from sparkdl.api.model import TrainedModel, load, parse_data_info
+from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.model_files import parse_data_info
 from sparkdl.config import Config, to_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.config.stored import complete_stored_config, to_stored_form
