@@ -9,6 +9,7 @@ import string
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from xml.etree.ElementTree import ParseError
 
@@ -29,6 +30,7 @@ MAX_EXACT_INTEGER = 2**53
 THREE_DECIMALS = r"-?[1-9]\d{0,2}\.\d{3}"
 MIN_SHARED_NAMES = 0.6  # share of a sheet's header from which another sheet may continue it
 MAX_COVER_ROWS, MIN_HEIGHT_RATIO = 30, 10  # of a first sheet that may only introduce or summarize another
+MAX_REMEMBERED_CELLS = 4096  # the texts of a column's recent values, which often recur
 MAX_UNCALCULATED = 0.2  # share of a column's cells that may count as missing
 
 
@@ -59,21 +61,22 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
 
     try:
         workbook = calamine.CalamineWorkbook.from_filelike(io.BytesIO(content))
+        load_sheet = lru_cache(1)(workbook.get_sheet_by_name)
         if sheet is None:
             sheets = workbook.sheets_metadata
             visible = [each.name for each in sheets if each.visible == calamine.SheetVisibleEnum.Visible]
-            filled = [title for title in visible if workbook.get_sheet_by_name(title).end is not None]
+            filled = [title for title in visible if load_sheet(title).end is not None]
             if not filled:
                 return b"", CellTypes()
             sheet = filled[0]
             if len(filled) > 1:
-                heads = {title: workbook.get_sheet_by_name(title).to_python(nrows=HEAD_ROWS) for title in filled}
+                heads = {title: load_sheet(title).to_python(nrows=HEAD_ROWS) for title in filled}
                 _require_distinct_sheets(heads, name)
-                sheet = _choose_sheet(heads[sheet], {t: workbook.get_sheet_by_name(t).height for t in filled}, name)
+                sheet = _choose_sheet(heads[sheet], {title: load_sheet(title).height for title in filled}, name)
                 inform(log, "%s has the sheets %s, with different columns. Only %r is read", name, filled, sheet)
         elif sheet not in workbook.sheet_names:
             raise ConfigError(f"The option sheet must be one of {workbook.sheet_names} for {name}; got {sheet!r}.")
-        cells = workbook.get_sheet_by_name(sheet)
+        cells = load_sheet(sheet)
         rows = cells.to_python(skip_empty_area=False)
         formulas = find_uncalculated_formulas(content, sheet)
         merges = cells.merged_cell_ranges or list(find_opendocument_merges(content, sheet))
@@ -198,8 +201,9 @@ def _find_cell_types(columns: Sequence[Sequence[Any]]) -> CellTypes:
     text = set()
     padded = set()
     for position, cells in enumerate(columns):
-        strings = [cell for cell in cells if isinstance(cell, str)]
-        if len(strings) == len(cells):
+        distinct = set(cells)
+        strings = [cell for cell in distinct if isinstance(cell, str)]
+        if len(strings) == len(distinct):
             text.add(position)
         elif not any(map(looks_padded, strings)):
             padded.add(position)
@@ -207,17 +211,18 @@ def _find_cell_types(columns: Sequence[Sequence[Any]]) -> CellTypes:
 
 
 def _format_column(cells: Sequence[Any]) -> list[str]:
-    has_times = any(isinstance(cell, datetime) for cell in cells)
-    return [_format_cell(cell, has_times) for cell in cells]
+    format_cell = lru_cache(MAX_REMEMBERED_CELLS, typed=True)(partial(_format_cell, datetime in set(map(type, cells))))
+    return list(map(format_cell, cells))
 
 
-def _format_cell(cell: Any, has_times: bool) -> str:
+def _format_cell(has_times: bool, cell: Any) -> str:
     if isinstance(cell, bool):
         return str(cell).lower()
     if isinstance(cell, float):
         if cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER:
             return str(int(cell))
-        return re.sub(f"^{THREE_DECIMALS}$", r"\g<0>0", repr(cell))
+        text = repr(cell)
+        return f"{text}0" if text[-4:-3] == "." and re.fullmatch(THREE_DECIMALS, text) else text
     if has_times and type(cell) is date:  # calamine returns midnight as a date
         return str(datetime.combine(cell, time()))
     return str(cell)

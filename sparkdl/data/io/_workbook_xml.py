@@ -30,7 +30,8 @@ def find_uncalculated_formulas(content: bytes, sheet: str) -> list[str]:
     if (workbook := _read_member(content, "xl/workbook.xml")) is None:
         return []
     root = ElementTree.fromstring(workbook)
-    formulas = list(FORMULA_CELL.finditer(_read_member(content, _locate_sheet(content, root, sheet)) or b""))
+    cells = _read_member(content, _locate_sheet(content, root, sheet)) or b""
+    formulas = list(FORMULA_CELL.finditer(cells)) if re.search(rb"f(?<=[<:]f)\b", cells) else []
     # XlsxWriter stores 0 for every result, and asks the spreadsheet program to calculate them. Its caller may
     # have given some results, so zeros count as results only in a column that also has others.
     is_stale = any(each.get("fullCalcOnLoad") in ("1", "true") for each in root.iterfind("{*}calcPr"))

@@ -17,7 +17,14 @@ import pyarrow.compute as pc
 from pyarrow import csv
 
 from sparkdl.data.io._totals import join_cells
-from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines
+from sparkdl.data.io.decoding import (
+    TextFileLayout,
+    TextParserState,
+    check_record_size,
+    count_lines,
+    find_offset_after_lines,
+    has_match,
+)
 from sparkdl.data.io.normalize import NUMBER, normalize_string
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import MISSING_MARKERS, PLACEHOLDERS
@@ -58,7 +65,7 @@ def detect_separator_and_header(
     Each candidate separator is tried. The one whose header contains the most `expected_names` is chosen, then
     the one with the most consistent number of fields per row, and finally the default, `layout.sep`.
     """
-    start = _find_offset_after_lines(head, options.skip_rows or 0)
+    start = find_offset_after_lines(head, options.skip_rows or 0)
     separators = [options.sep] if options.sep else list(dict.fromkeys((layout.sep, *SEPARATORS)))
     if hint := re.match(rb'"?sep=([\t -~])"?(?:\r\n?|\n)', head):  # written for Excel
         start, separators = max(start, hint.end()), [options.sep or hint[1].decode()]
@@ -95,12 +102,6 @@ def detect_separator_and_header(
 
 def _normalize_column_name(name: str) -> str:
     return normalize_string(name).casefold()
-
-
-def _find_offset_after_lines(block: bytes, num_lines: int) -> int:
-    """Return the byte offset after the given number of lines."""
-    line_ends = (end.end() for _, end in zip(range(num_lines), re.finditer(rb"\r\n?|\n", block), strict=False))
-    return max(line_ends, default=0)
 
 
 def _parse_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
@@ -222,7 +223,7 @@ class CsvParser:
                     continue
             block = b"".join([*pending, lines])
             if at_start and state.line <= self._layout.skip_lines:
-                start = _find_offset_after_lines(block, self._layout.skip_lines + 1 - state.line)
+                start = find_offset_after_lines(block, self._layout.skip_lines + 1 - state.line)
                 state.line += count_lines(block[:start])
                 block = block[start:]
             block, rest = self._split_off_incomplete_row(block)
@@ -240,15 +241,16 @@ class CsvParser:
         self._state.has_quotes |= (self._quote or b'"') in block
         if not self._quote or self._quote not in block:
             return block, b""
-        self._state.has_quoted_fields = self._state.has_quoted_fields or bool(self._quoted_field.search(block))
-        if pc.match_substring_regex(pa.array([block], pa.large_binary()), self._simple_block)[0].as_py():
+        start = block.rfind(b"\n", 0, block.find(self._quote)) + 1
+        self._state.has_quoted_fields = self._state.has_quoted_fields or bool(self._quoted_field.search(block, start))
+        if has_match(block, self._simple_block):
             return self._quoted_field.sub(self._normalize_quoted_field, block) if self._layout.escape else block, b""
         end = records = 0
         joined: list[re.Match[bytes]] = []  # the rows of several lines
         while match := self._record.match(block, end):
             if not records:  # the only row that can span several blocks
                 check_record_size(match.end(), self._state)
-            if count_lines(match[0]) > 1:
+            if len(match[0].splitlines()) > 1:
                 joined.append(match)
             end, records = match.end(), records + 1
         if end < len(block) and not self._open_record.match(block, end):

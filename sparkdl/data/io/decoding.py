@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import codecs
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl._base.limits import MAX_RECORD_BYTES
 from sparkdl.errors import DataError
 
 BLOCK_BYTES = 8 << 20
+WINDOW_BYTES = 64 << 10  # of a block, so that temporary arrays stay in the processor's cache
 BYTE_ORDER_MARKS = {  # UTF-32 first, because its mark starts with the UTF-16 mark
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -101,7 +107,28 @@ class TextParserState:
 
 def count_lines(text: bytes) -> int:
     """Count Unix, Windows and classic Mac line endings."""
-    return text.count(b"\n") + (text.count(b"\r") - text.count(b"\r\n") if b"\r" in text else 0)
+    codes = np.frombuffer(text, np.uint8)
+    has_returns = b"\r" in text
+    count = int(text.endswith(b"\r"))
+    for start in range(0, len(text), WINDOW_BYTES):
+        window = codes[start : start + WINDOW_BYTES + 1]
+        count += int(np.count_nonzero(window[:WINDOW_BYTES] == ord("\n")))
+        if has_returns:
+            count += int(np.count_nonzero((window[:-1] == ord("\r")) & (window[1:] != ord("\n"))))
+    return count
+
+
+def find_offset_after_lines(block: bytes, num_lines: int) -> int:
+    """Return the byte offset after the given number of lines."""
+    line_ends = (end.end() for _, end in zip(range(num_lines), re.finditer(rb"\r\n?|\n", block), strict=False))
+    return max(line_ends, default=0)
+
+
+def has_match(text: bytes, regex: str) -> bool:
+    """Search bytes with RE2, which takes linear time, and without copying them."""
+    offsets = pa.py_buffer(np.array([0, len(text)], np.int64))
+    whole = pa.Array.from_buffers(pa.large_binary(), 1, [None, offsets, pa.py_buffer(text)])
+    return bool(pc.match_substring_regex(whole, regex).true_count)
 
 
 def find_encoding(head: bytes, declared: str | None = None) -> str | None:

@@ -71,6 +71,7 @@ FOLDER_FORMAT = "folder of examples"  # one file per row
 BATCH_ROWS = 10_000
 IMAGE_BATCH_ROWS = 256  # paths, which grow when they are decoded
 BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images
+KEPT_BYTES = 32 << 20  # text files whose parsed rows fit in this are parsed only once
 READ_BYTES = 64 << 10  # read buffer per column; without one, PyArrow loads whole row groups
 REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
 # Options of Spark's parsers that matter only if a file contains their value.
@@ -540,16 +541,34 @@ def _has_text(file: DataFile, text: str) -> bool:
 def _open_text_files(
     files: list[DataFile], reader: CsvJsonReader, partitions: Mapping[str, pa.DataType], path: str
 ) -> FileDataset:
+    kept: dict[str, list[pa.RecordBatch]] = {}
+    scanned: dict[str, decoding.TextFileLayout] = {}
+    parsed_bytes = 0
+
+    def keep(name: str, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        nonlocal parsed_bytes
+        kept[name] = []
+        for batch in batches:
+            parsed_bytes += batch.get_total_buffer_size()
+            kept.setdefault(name, []).append(batch)
+            if parsed_bytes > KEPT_BYTES:
+                kept.clear()
+            yield batch
+
     def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         for file in files:
             if layouts is None or file.name in layouts:
                 with file.open_text() as split:
-                    result = reader.scan_column_types(split, None if layouts is None else layouts[file.name])
+                    layout = None if layouts is None else layouts[file.name]
+                    result = reader.scan_column_types(split, layout, partial(keep, file.name))
+                scanned[file.name] = replace(result.layout, totals=())
                 yield result
 
     def read_file_batches(file: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        is_current = scanned[file.name] == table.layouts[file.name]  # totals and respelled names change the rows
+        parsed = kept.get(file.name, []) if is_current else []
         with file.open_text() as split:
-            yield from table.read(split, select_sources(table.types, names))
+            yield from table.read(split, select_sources(table.types, names), parsed)
 
     table = reader.infer_schema(scan_column_formats, path)
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}

@@ -371,6 +371,8 @@ def _parse_in_each_format(
 ) -> dict[str, pa.Array]:
     """Try to parse the strings in each allowed format, and store each fully successful result in `parsed_by_format`."""
     for name in value_formats:
+        if name in formats.TIME_FORMATS and ISO in parsed_by_format:  # no other order matches an ISO date
+            continue
         plain = parsed_by_format.get(PLAIN)
         if plain is not None and (name == DECIMAL_POINT or (name == DECIMAL_COMMA and pa.types.is_integer(plain.type))):
             parsed_by_format[name] = plain

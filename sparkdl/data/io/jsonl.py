@@ -9,12 +9,11 @@ from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 from pyarrow import json as arrow_json
 
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.arrow import map_leaf_types
-from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines
+from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines, has_match
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.names import select_sources
 from sparkdl.errors import DataError
@@ -23,6 +22,7 @@ MIXED = {b"mixed": b"true"}  # field metadata of a string column in which some v
 # PyArrow rounds integers beyond 64 bits, and crashes on very deep nesting or on a line that is not an object.
 NEEDS_PYTHON = r":\s*-?\d{19,}\s*[,}]|(?:[\[{][^\]}\n]*){32}|(?m:^[ \t]*[^{\s])"
 MAX_DEPTH = 32
+PROBE_BYTES = 16 << 10  # the start of a block, which shows the columns that look like times
 ROWS_KEYS = ("data", "rows", "records", "examples", "instances")
 ARRAY = re.compile(rb"\s*\[(?![^\r\n]*\][ \t]*[\r\n]+\[)")  # unless each line holds one
 INDENTED_OBJECT = re.compile(rb'\s*\{(?:[ \t]*[\r\n]\s*"|[^\r\n]*\[[ \t]*[\r\n]\s+\{)')
@@ -161,12 +161,16 @@ def _is_within_depth_limit(value: object, depth: int) -> bool:
 
 def _try_parse_with_pyarrow(block: bytes) -> pa.Table | None:
     """Parse a block with PyArrow's fast reader, or return None if it needs Python's parser."""
-    if pc.match_substring_regex(pa.array([block], pa.large_binary()), NEEDS_PYTHON)[0].as_py():
+    if has_match(block, NEEDS_PYTHON):
         return None
     read = arrow_json.ReadOptions(use_threads=False, block_size=len(block) + 1)
     with suppress(pa.ArrowException):
-        table = arrow_json.read_json(pa.BufferReader(block), read)
         # PyArrow turns some strings into timestamps and discards their UTC offsets. Keep the original text.
+        head = block[: block.find(b"\n", PROBE_BYTES) + 1]
+        probe = arrow_json.read_json(pa.BufferReader(head), read).schema if head else pa.schema([])
+        texts = pa.schema([(field.name, pa.string()) for field in probe if pa.types.is_timestamp(field.type)])
+        table = arrow_json.read_json(pa.BufferReader(block), read, arrow_json.ParseOptions(texts))
+        table = table.select(list(dict.fromkeys([*probe.names, *table.column_names])))
         row_type = map_leaf_types(pa.struct(table.schema), lambda t: pa.string() if pa.types.is_timestamp(t) else t)
         if (schema := pa.schema(list(row_type))) != table.schema:
             table = arrow_json.read_json(pa.BufferReader(block), read, arrow_json.ParseOptions(schema))

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from sparkdl.data.conventions.tagged_words import ENTITY_TAG, are_entity_tags, are_word_tags
 from sparkdl.data.conventions.word_rows import MIN_SENTENCE_WORDS, are_words
-from sparkdl.data.io.decoding import TextFileLayout, TextParserState, count_lines
+from sparkdl.data.io.decoding import TextFileLayout, TextParserState, count_lines, find_offset_after_lines
 from sparkdl.errors import DataError
 
 CONLL_NAME = re.compile(r"(?i).*\.(conll[up]?|iob2?|bio)(\.(gz|bz2|zst))?")
@@ -39,7 +39,10 @@ def detect_sentences(
     head: bytes, layout: TextFileLayout, request: TagRequest, state: TextParserState
 ) -> TextFileLayout | None:
     """Return `layout` adapted to a CoNLL-style file, or None if the first block `head` is an ordinary table."""
-    lines = [line.decode() for line in head.splitlines()[:HEAD_LINES]]
+    lines = [line.decode() for line in head[: find_offset_after_lines(head, HEAD_LINES)].splitlines()]
+    is_named = CONLL_NAME.fullmatch(state.path) is not None
+    if not is_named and all(line.strip(" \t,;") for line in lines):
+        return None
     if max(map(len, lines), default=0) > MAX_LINE_CHARS:
         return None
     filled = [line for line in lines if line.strip(" \t") and not NO_WORD.match(line)]
@@ -48,7 +51,6 @@ def detect_sentences(
     sentences = sum(bool(row) and not before for before, row in zip([[], *rows], rows, strict=False))
     rows = [row for row in rows if row]
     width = max(widths := Counter(map(len, rows)), key=widths.__getitem__, default=0)
-    is_named = CONLL_NAME.fullmatch(state.path) is not None
     has_gaps = sentences > 1 and MIN_SENTENCE_WORDS < len(rows) / sentences < MAX_SENTENCE_WORDS
     uncommented = sum(len(row) == width or not row[0].startswith("#") for row in rows)
     if not (has_gaps or is_named) or widths[width] <= MOST_LINES * uncommented:

@@ -1,8 +1,8 @@
 """The reader for CSV and JSON files, used in the local process and on Spark executors alike.
 
 Reading takes two passes. `CsvJsonReader.infer_schema` validates all rows and infers column types.
-`TextFileDataset.read` then converts any part of a file. The caller supplies the bytes, so this module needs no file
-system and no Spark.
+`TextFileDataset.read` then converts any part of a file, or the batches that the caller has kept from the first pass.
+The caller supplies the bytes, so this module needs no file system and no Spark.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ from sparkdl.data.tabular.kinds.base import Role
 from sparkdl.errors import DataError
 
 log = get_reader_logger(__name__)
+
+Batches = Iterator[pa.RecordBatch]
 
 
 class FileSplit(NamedTuple):
@@ -147,11 +149,13 @@ class CsvJsonReader:
                 self.options, roles, "unused", label, spec.missing, not answers, self._cleans
             )
 
-    def scan_column_types(self, split: FileSplit, layout: TextFileLayout | None) -> SchemaScanResult:
+    def scan_column_types(
+        self, split: FileSplit, layout: TextFileLayout | None, observe: Callable[[Batches], Batches] = iter
+    ) -> SchemaScanResult:
         """Validate part of a text file, and find the number, date and boolean formats that match each column.
 
         `layout` describes the file's encoding, separator and header. If `layout` is None, these are detected, and the
-        part must begin at the start of the file.
+        part must begin at the start of the file. The parsed batches pass through `observe`.
         """
         result = SchemaScanResult(TextParserState(split.path), layout or TextFileLayout())
         complete = split.at_start and split.at_end
@@ -170,7 +174,7 @@ class CsvJsonReader:
             has_sentences = result.layout.word_sep or result.layout.sentence_column
             if self.format == "csv" and self._skips_summaries and split.at_end and not has_sentences:
                 batches = split_off_totals(batches, totals, split.at_start)
-            self._find_candidate_column_types(batches, result, split.cells)
+            self._find_candidate_column_types(observe(batches), result, split.cells)
             if totals and not (result.state.multiline and not complete):  # else the file is scanned again
                 result.layout = replace(result.layout, totals=totals)
                 result.state.warnings.add(f"has {len(totals)} totals row(s) and footnote(s), which were skipped.")
@@ -463,14 +467,14 @@ class TextFileDataset:
         """All columns of the files. Columns that the reader did not select are reported as strings."""
         return pa.schema([(name, column.arrow_type) for name, column in self.types.items()])
 
-    def read(self, split: FileSplit, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read(self, split: FileSplit, names: Sequence[str], parsed: Iterable[pa.RecordBatch] = ()) -> Batches:
         """Parse part of a text file, and yield batches of the named columns in their inferred types.
 
-        Columns that are absent from this part of the file are omitted.
+        Columns that are absent from this part of the file are omitted. `parsed` has any batches kept from the scan.
         """
         layout, state = self.layouts[split.path], TextParserState(split.path)
-        batches = self.reader.parse(decode_to_utf8_blocks(split.chunks, layout, state), layout, state, split.at_start)
-        for batch in batches:
+        blocks = decode_to_utf8_blocks(split.chunks, layout, state)
+        for batch in parsed or self.reader.parse(blocks, layout, state, split.at_start):
             present = set(batch.schema.names)
             columns = {n: self.reader.inference.cast_column(n, batch[n], self.types[n]) for n in names if n in present}
             for name in names:

@@ -113,6 +113,9 @@ def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
         return _parse_numbers(texts)
     if value_format == ISO and (times := _cast_to_first_fitting_type(texts, TIME_TYPES)) is not None:
         return times
+    # A date has at least two numbers. This saves compiling the patterns of each format for each column of words.
+    if value_format in TIME_FORMATS and pc.match_substring_regex(texts[:PROBE_ROWS], r"\d\D+\d").false_count:
+        return None
     encoded = texts.dictionary_encode()
     standard = normalize_number_or_date_strings(encoded.dictionary, value_format)
     if standard.null_count:
@@ -195,6 +198,7 @@ def _cast_to_first_fitting_type(texts: pa.Array, types: tuple[pa.DataType, ...])
     """Cast strings to the first of the types that holds them all."""
     for arrow_type in types:
         with suppress(pa.ArrowInvalid):
-            texts[:PROBE_ROWS].cast(arrow_type)
+            for rows in (PROBE_ROWS, PROBE_ROWS**3):
+                texts[:rows].cast(arrow_type)
             return texts.cast(arrow_type)
     return None

@@ -88,9 +88,9 @@ def test_a_command_or_fit_logs_each_reader_warning_once(tmp_path, caplog):
         pd.DataFrame({"note": ["draft"]}).to_excel(writer, sheet_name="notes", index=False)
     options = ("--output", tmp_path / "m", "--set", "training.epochs=1", "--set", "training.backend=threads")
     require_success("train", "--data", path, "--test", path, "--label", "y", *options)
-    assert caplog.text.count("Only the sheet") == 1
+    assert caplog.text.count("Only 'sales' is read") == 1
     sparkdl.fit(path, "mlp", sparkdl.DataSpec(["x"], "y", task="multilabel"), training={"epochs": 1}, workers=1)
-    assert caplog.text.count("Only the sheet") == 2
+    assert caplog.text.count("Only 'sales' is read") == 2
 
 
 def test_sheets_are_named_and_can_be_selected(tmp_path):
