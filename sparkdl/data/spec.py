@@ -538,21 +538,22 @@ class DataSpec:
             raise ConfigError("data.valid_fraction and data.valid_column cannot be combined. Remove one of them.")
         if self.valid_time is not None and self.valid_column:
             raise ConfigError("data.valid_time and data.valid_column cannot be combined. Remove one of them.")
+        features = set(self.features)
         for name in self.label_columns:
-            if name in self.features:
+            if name in features:
                 raise ConfigError(f"column {name!r} is both a feature and the label. Remove it from data.features.")
         for name in self.text:
-            if name not in (*self.label_columns, *self.key, *self.features):
+            if name not in features and name not in (*self.label_columns, *self.key):
                 raise ConfigError(
                     f"data.text names {name!r}, which is not a feature, label or key. Remove it from data.text."
                 )
         for name in self.columns:
-            if name not in self.features:
+            if name not in features:
                 raise ConfigError(
                     f"data.columns describes {name!r}, which is not in data.features. Correct one of them."
                 )
         for name in self.ambiguous:
-            if name not in self.features:
+            if name not in features:
                 raise ConfigError(f"data.ambiguous names {name!r}, which is not in data.features. Correct one of them.")
         if self.image == "none":
             for name, is_set in (("channels", self.channels is not None), ("resize", self.resize != "none")):

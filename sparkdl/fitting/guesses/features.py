@@ -92,7 +92,7 @@ def select_features(
         else:
             features[column.name] = kind or {}
     if informative := {name: kind for name, kind in features.items() if name not in given.row_ids}:
-        for column in (column for column in columns if column.name in features.keys() - informative):
+        for column in (column for column in columns if column.name in features and column.name not in informative):
             advice = f". If its words matter, pass spec={json.dumps({'columns': {column.name: 'text'}})}"
             skipped[column.name] = "it identifies rows" + advice * is_text(column.type)
         features = informative

@@ -61,13 +61,11 @@ def find_leaks(task: Task, info: DataInfo, train: Rows, valid: Rows | None) -> t
         errors = measure_errors(_find_neighbors_among(values, np.flatnonzero(~is_valid)))[is_valid]
         return bool(errors.sum() <= MAX_VALID_ERROR * random_errors.mean() * len(errors))
 
-    return tuple(name for name, i in list_leak_candidates(info).items() if is_leak(_read_column(x, i, info)))
-
-
-def _read_column(x: Array, position: int, info: DataInfo) -> Array:
-    if isinstance(info.preprocess, TableEncoder):
-        return x.view(build_record_dtype(info.preprocess.columns))[f"f{position}"]
-    return x[:, position]
+    candidates = list_leak_candidates(info)
+    if candidates and isinstance(info.preprocess, TableEncoder):
+        records = x.view(build_record_dtype(info.preprocess.columns))
+        return tuple(name for name, i in candidates.items() if is_leak(records[f"f{i}"]))
+    return tuple(name for name, i in candidates.items() if is_leak(x[:, i]))
 
 
 def _find_neighbors(values: Array) -> Array:
