@@ -157,7 +157,7 @@ def _write_part_file(
             syntax = (options.get("sep", ","), options.get("quote", '"'), options.get("linesep", "\n"))
             lines = format_csv(schema, batches, disabled, *syntax)
         else:
-            lines = format_json_lines(schema, batches, "ignorenullfields" not in disabled)
+            lines = format_json_lines(batches, "ignorenullfields" not in disabled)
         with path.open("w", encoding="utf-8-sig" if "byteordermark" in options else "utf-8", newline="") as file:
             file.writelines(lines)
     (folder / "_SUCCESS").touch()

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 # Text that a spreadsheet would evaluate. Signed numbers, in any notation, and lone signs are harmless.
 FORMULA = r"^(?!\s*(?:[+-][\d., ]*(?:[eE][+-]?\d+)?|-(?i:inf|infinity|nan|-))\s*$)(?=\s*[=+@-])"
@@ -23,96 +23,111 @@ _quote_json: Formatter = json.JSONEncoder(ensure_ascii=False).encode
 def format_csv(
     schema: pa.Schema, batches: Iterable[pa.RecordBatch], disabled: Collection[str], sep: str, mark: str, end: str
 ) -> Iterator[str]:
-    """Yield the header and then one line per row. Nested values are written as JSON.
+    """Yield the header and then the lines of each batch. Nested values are written as JSON.
 
     `disabled` has the writer options that are false, in lower case. `mark` is the quote, and `end` the line end.
     """
     formula = re.compile(FORMULA, re.ASCII)
-    needs_quotes = re.compile(rf"[{re.escape(sep if 'escapequotes' in disabled else sep + mark)}\r\n]|\A\Z")
+    special = "".join(rf"\x{{{ord(char):x}}}" for char in (sep if "escapequotes" in disabled else sep + mark))
 
-    def quote(text: str) -> str:
-        return mark + text.replace(mark, 2 * mark) + mark if needs_quotes.search(text) else text
+    def format_cells(values: pa.Array) -> pa.Array:
+        if pa.types.is_nested(values.type):
+            texts = _format_json(values, omit_nulls=True)
+        elif pa.types.is_binary(values.type):
+            texts = _map_values(values, lambda value: f"[{value.hex(' ').upper()}]")
+        else:
+            texts = _format_scalars(values)
+        if pa.types.is_string(values.type) and "escapeformulas" not in disabled:
+            is_suspect = pc.match_substring_regex(texts, r"^[\s\v]*[=+@-]")
+            texts = _rewrite(texts, is_suspect, lambda text: f"'{text}" if formula.match(text) else text)
+        needs_quotes = pc.match_substring_regex(texts, rf"[{special}\r\n]|^$")
+        if mark and needs_quotes.true_count:
+            texts = pc.if_else(
+                needs_quotes, _concatenate(mark, pc.replace_substring(texts, mark, 2 * mark), mark), texts
+            )
+        return texts.fill_null("")
 
-    def format_text(text: str) -> str:
-        return quote(f"'{text}" if "escapeformulas" not in disabled and formula.match(text) else text)
-
-    def choose_formatter(kind: pa.DataType) -> Formatter:
-        if pa.types.is_nested(kind):
-            to_json = _create_json_formatter(kind)
-            return lambda value: quote(to_json(value))
-        if pa.types.is_binary(kind):
-            return lambda value: f"[{value.hex(' ').upper()}]"
-        scalar = _create_scalar_formatter(kind)
-        return format_text if pa.types.is_string(kind) else lambda value: quote(scalar(value))
-
-    formatters = [choose_formatter(kind) for kind in schema.types]
     if "header" not in disabled:
-        yield sep.join(map(format_text, schema.names)) + end
+        yield sep.join(format_cells(pa.array(schema.names, pa.string())).to_pylist()) + end
     for batch in batches:
-        columns = [
-            ["" if value is None else formatter(value) for value in column.to_pylist()]
-            for formatter, column in zip(formatters, batch.columns, strict=True)
-        ]
-        yield from (sep.join(row) + end for row in zip(*columns, strict=True))
+        yield _join_lines(pc.binary_join_element_wise(*map(format_cells, batch.columns), sep), end)
 
 
-def format_json_lines(schema: pa.Schema, batches: Iterable[pa.RecordBatch], omit_nulls: bool = True) -> Iterator[str]:
-    """Yield one line per row."""
-    format_row = _create_json_formatter(pa.struct(list(schema)), omit_nulls)
+def format_json_lines(batches: Iterable[pa.RecordBatch], omit_nulls: bool = True) -> Iterator[str]:
+    """Yield the lines of each batch."""
     for batch in batches:
-        yield from (format_row(row) + "\n" for row in batch.to_pylist())
+        yield _join_lines(_format_json(batch.to_struct_array(), omit_nulls), "\n")
 
 
-def _create_json_formatter(kind: pa.DataType, omit_nulls: bool = True) -> Formatter:
+def _join_lines(lines: pa.Array, end: str) -> str:
+    return str(pc.binary_join(pa.ListArray.from_arrays([0, len(lines)], _concatenate(lines, end)), "")[0].as_py())
+
+
+def _format_json(values: pa.Array, omit_nulls: bool) -> pa.Array:
+    """Return the JSON text of each value, or null for a missing value."""
+    kind = values.type
     if pa.types.is_struct(kind):
-        fields = [(f.name, _quote_json(f.name), _create_nullable_formatter(f.type, omit_nulls)) for f in kind]
-        return lambda row: _join(
-            "{}", (f"{key}:{f(row[name])}" for name, key, f in fields if row[name] is not None or not omit_nulls)
-        )
-    if pa.types.is_map(kind):
-        item = _create_nullable_formatter(kind.item_type, omit_nulls)
-        return lambda pairs: _join("{}", (f"{_quote_json(str(key))}:{item(value)}" for key, value in pairs))
-    if pa.types.is_list(kind):
-        element = _create_nullable_formatter(kind.value_type, omit_nulls)
-        return lambda values: _join("[]", map(element, values))
+        members = [pa.repeat("", len(values))]
+        for field, column in zip(kind, values.flatten(), strict=True):
+            texts = _format_json(column, omit_nulls)
+            member = _concatenate(f",{_quote_json(field.name)}:", texts if omit_nulls else texts.fill_null("null"))
+            members.append(member.fill_null(""))
+        return pc.if_else(values.is_valid(), _concatenate("{", pc.ascii_ltrim(_concatenate(*members), ","), "}"), None)
+    if pa.types.is_map(kind) or pa.types.is_list(kind):
+        values = pa.concat_arrays([values])  # a slice still has the elements of the other rows
+        is_map = pa.types.is_map(kind)
+        items = _format_json(values.items if is_map else values.values, omit_nulls).fill_null("null")
+        if is_map:
+            items = _concatenate(_map_values(values.keys, lambda key: _quote_json(str(key))), ":", items)
+        joined = pc.binary_join(pa.ListArray.from_arrays(values.offsets, items, mask=values.is_null()), ",")
+        return _concatenate("{", joined, "}") if is_map else _concatenate("[", joined, "]")
     if pa.types.is_binary(kind):
-        return lambda value: f'"{base64.b64encode(value).decode()}"'
-    scalar = _create_scalar_formatter(kind)
+        return _map_values(values, lambda value: f'"{base64.b64encode(value).decode()}"')
+    texts = _format_scalars(values)
     if pa.types.is_floating(kind):
-        return lambda value: scalar(value) if math.isfinite(value) else f'"{scalar(value)}"'
+        return _rewrite(texts, pc.invert(pc.is_finite(values.cast(pa.float64()))), _quote_json)
     if pa.types.is_integer(kind) or pa.types.is_boolean(kind) or pa.types.is_decimal(kind):
-        return scalar
-    return lambda value: _quote_json(scalar(value))
+        return texts
+    needs_escapes = pc.match_substring_regex(texts, r'["\\\x00-\x1f]')
+    return _concatenate('"', _rewrite(texts, needs_escapes, lambda text: _quote_json(text)[1:-1]), '"')
 
 
-def _create_nullable_formatter(kind: pa.DataType, omit_nulls: bool) -> Formatter:
-    formatter = _create_json_formatter(kind, omit_nulls)
-    return lambda value: "null" if value is None else formatter(value)
-
-
-def _join(brackets: str, items: Iterable[str]) -> str:
-    return brackets[0] + ",".join(items) + brackets[1]
-
-
-def _create_scalar_formatter(kind: pa.DataType) -> Formatter:
-    if pa.types.is_float32(kind):
-        return lambda value: _format_float(float(str(np.float32(value))))
+def _format_scalars(values: pa.Array) -> pa.Array:
+    kind = values.type
     if pa.types.is_floating(kind):
-        return _format_float
-    if pa.types.is_boolean(kind):
-        return lambda value: "true" if value else "false"
+        numbers = values.cast(pa.float64())
+        texts = (values if pa.types.is_float32(kind) else numbers).cast(pa.string())
+        texts = pc.if_else(pc.match_substring(texts, "."), texts, _concatenate(texts, ".0"))
+        size = pc.abs(numbers)
+        is_plain = pc.or_(pc.and_(pc.greater_equal(size, 1e-3), pc.less(size, 1e7)), pc.equal(size, 0))
+        return _rewrite(texts, pc.invert(is_plain), lambda text: _format_scientific(text.removesuffix(".0")))
     if pa.types.is_timestamp(kind) and kind.tz:
-        return lambda value: value.astimezone().isoformat(timespec="microseconds").replace("+00:00", "Z")
+        return _map_values(values, lambda t: t.astimezone().isoformat(timespec="microseconds").replace("+00:00", "Z"))
     if pa.types.is_timestamp(kind):
-        return lambda value: value.isoformat(timespec="microseconds")
-    return str
+        return pc.replace_substring(values.cast(pa.timestamp("us"), safe=False).cast(pa.string()), " ", "T")
+    if pa.types.is_integer(kind) or kind in (pa.string(), pa.bool_(), pa.date32()):
+        return values.cast(pa.string())
+    return _map_values(values, str)
 
 
-def _format_float(value: float) -> str:
-    """Format a number like Java's Double.toString."""
-    if 1e-3 <= abs(value) < 1e7 or value == 0:
-        return repr(value)
-    if not math.isfinite(value):
-        return json.dumps(value)
-    digits, _, exponent = f"{Decimal(repr(value)).normalize():E}".partition("E")
+def _format_scientific(number: str) -> str:
+    """Format a very small, very large or non-finite number like Java's Double.toString."""
+    if not math.isfinite(float(number)):
+        return json.dumps(float(number))
+    digits, _, exponent = f"{Decimal(number).normalize():E}".partition("E")
     return f"{digits}{'' if '.' in digits else '.0'}E{int(exponent)}"
+
+
+def _concatenate(*parts: pa.Array | str) -> pa.Array:
+    return pc.binary_join_element_wise(*parts, "")
+
+
+def _map_values(values: pa.Array, formatter: Formatter) -> pa.Array:
+    return pa.array([None if value is None else formatter(value) for value in values.to_pylist()], pa.string())
+
+
+def _rewrite(texts: pa.Array, mask: pa.Array, formatter: Formatter) -> pa.Array:
+    """Pass the few texts that `mask` selects through a Python function."""
+    if not mask.true_count:
+        return texts
+    return pc.replace_with_mask(texts, mask, _map_values(texts.filter(mask), formatter))
