@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
+    from sparkdl.data.event_join.api import attach_events
     from sparkdl.data.spec import DataSpec
     from sparkdl.fitting.fit import fit
     from sparkdl.fitting.plan.resume import CheckpointPlan
@@ -45,6 +46,7 @@ __all__ = [
     "TimeSeries",
     "TrainedModel",
     "Training",
+    "attach_events",
     "backtest",
     "compare",
     "fit",

@@ -1,0 +1,1 @@
+"""The point-in-time join that gives each row its latest earlier events."""

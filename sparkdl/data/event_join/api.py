@@ -1,0 +1,114 @@
+"""`attach_events`, which runs the join where the rows are."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl._base.versions import create_dataframe
+from sparkdl.data.event_join.local import collect_histories
+from sparkdl.data.event_join.plan import EventJoin
+from sparkdl.data.io.arrow import to_spark_compatible_type
+from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.source.frames import convert_frame, is_instance, is_spark_frame
+from sparkdl.errors import ConfigError
+
+
+def attach_events(
+    rows: Any,
+    events: Any,
+    *,
+    key: str | Sequence[str],
+    time: str,
+    latest: int = 100,
+    delay: float | timedelta = 0.0,
+    column: str = "events",
+    event_key: str | Sequence[str] = (),
+    event_time: str = "",
+    fields: str | Sequence[str] | None = None,
+    zone: str = "",
+) -> Any:
+    """Give each row the latest events of its key that happened strictly before its time.
+
+    The new column holds a list of structs, oldest first. Each has the event's time as a timestamp, its `age` in days
+    before the row's time, and its `fields`. If one of those is called "age", the age is called `age_`. Simultaneous
+    events are ordered by their fields. A null key or time matches nothing, so such a row gets an empty list.
+
+    Times are dates, timestamps or ISO 8601 strings. A row's date stands for the start of the day. An event with only a
+    date is visible once that day has ended. If both times are numbers, the age and the delay are in their unit.
+
+    Args:
+        rows: Spark DataFrame, pandas DataFrame, or frame that exports an Arrow stream.
+        events: Table of events, in one of these forms. A Spark DataFrame needs rows on Spark.
+        key: Column or columns that identify the entity. The number 7 matches 7.0, "7" and "007".
+        time: Column with the time at which the row is predicted.
+        latest: Maximum number of events per row.
+        delay: How long an event takes to arrive, in days or as a `timedelta`. A row sees only the events before its
+            time minus the delay, so that training has no event that scoring would lack.
+        column: Name of the new column.
+        event_key: Key columns of `events`. Defaults to `key`.
+        event_time: Time column of `events`. Defaults to `time`.
+        fields: Columns of `events` to include. Defaults to all except the key and nested columns. Leave out any that
+            is filled in after the event, such as its final status.
+        zone: Time zone of the dates and times that have none. Defaults to that of the other time column, which on Spark
+            is the session's, or else to UTC.
+
+    Returns:
+        The rows with the new column. A pandas DataFrame keeps its order and index, and the column is backed by Arrow.
+        Other local frames become an Arrow table in the same order. A Spark DataFrame is lazy, and its order changes.
+
+    Raises:
+        ValueError: If an option is out of range.
+        ConfigError: If an argument is not a table, or only `events` is on Spark.
+        DataError: If a column is missing, `column` exists, the keys or times cannot be compared, or a time cannot be
+            parsed. Spark reports the last when it computes the rows.
+
+    Example:
+        >>> import pandas as pd
+        >>> rows = pd.DataFrame({"user": [1], "day": ["2024-03-10"]})
+        >>> orders = pd.DataFrame({"user": [1, 1], "day": ["2024-03-08", "2024-03-10"], "price": [20, 35]})
+        >>> history = attach_events(rows, orders, key="user", time="day")["events"][0]
+        >>> [(event["age"], event["price"]) for event in history]
+        [(2.0, 20)]
+    """
+    join = EventJoin(
+        key=key,
+        time=time,
+        latest=latest,
+        delay=delay,
+        column=column,
+        event_key=event_key,
+        event_time=event_time,
+        fields=fields,
+        zone=zone,
+    )
+    rows, events = convert_frame(rows), convert_frame(events)
+    for name, data in (("rows", rows), ("events", events)):
+        if not (is_spark_frame(data) or isinstance(data, pa.Table) or is_instance(data, "pandas", "DataFrame")):
+            raise ConfigError(
+                f"{name} must be a Spark DataFrame, a pandas DataFrame or an Arrow table; got {type(data).__name__}. "
+                "Read a file first, as with spark.read.parquet or pandas.read_parquet."
+            )
+    if is_spark_frame(rows):
+        from sparkdl.data.event_join.spark import join_on_spark  # the local join needs no PySpark
+
+        if not is_spark_frame(events):
+            table = to_arrow_table(events)
+            plain = pa.schema((field.name, to_spark_compatible_type(field.type)) for field in table.schema)
+            events = create_dataframe(rows.sparkSession, table.cast(plain, safe=False))
+        return join_on_spark(join, rows, events)
+    if is_spark_frame(events):
+        raise ConfigError("Events on Spark need rows on Spark. Convert the rows with spark.createDataFrame.")
+    is_arrow = isinstance(rows, pa.Table)
+    join.require_new_column(rows.column_names if is_arrow else rows.columns)
+    histories = collect_histories(join, rows, events)
+    if is_arrow:
+        return rows.append_column(column, histories)
+    from sparkdl.data.event_join.pandas_column import HistoryArray
+
+    result = rows.copy()
+    result[column] = HistoryArray(histories)
+    return result

@@ -1,0 +1,137 @@
+"""The join in memory: one sort of the events, and a binary search for each row."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._base.typing import Array
+from sparkdl.data.event_join import plan
+from sparkdl.data.event_join.plan import DAY, EventJoin
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.io.normalize import decode_arrow_encodings, null_mask, parse_times, trim_and_mask_missing
+from sparkdl.data.io.zones import _attach_zone, normalize_zone, to_naive_local_time
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.errors import DataError
+
+CHUNK_EVENTS = 1 << 18  # per chunk of the result, which bounds the temporary arrays
+
+
+def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.ChunkedArray:
+    """Return the list of events of each row. Both arguments are pandas DataFrames or Arrow tables."""
+    rows = _read_columns(row_data, [*join.key, join.time])
+    events = _read_columns(event_data, [*join.event_key, join.event_time, *(join.fields or ())], join.fields is None)
+    types = [{name: values.type for name, values in each.items()} for each in (rows, events)]
+    fields = join.select_fields(types[1])
+    clock, delay = join.choose_clock(*types)
+    now, stamps = rows[join.time], events[join.event_time]
+    if clock == "time":
+        zone = join.zone or normalize_zone(getattr(now.type, "tz", None) or getattr(stamps.type, "tz", None) or "UTC")
+        now, _, _ = _read_times(join.time, now, zone)
+        times, stamps, lags = _read_times(join.event_time, stamps, zone)
+    else:
+        now, times, lags = now.cast(clock, safe=False), stamps.cast(clock, safe=False), 0
+    codes = _encode_keys(join, rows, events, join.choose_key_forms(*types))
+    codes[pa.concat_arrays([now, times]).is_null(nan_is_null=True).to_numpy(zero_copy_only=False)] = -1
+    row_codes, event_codes = np.split(codes, [len(now)])
+    now, times = now.fill_null(0).to_numpy(), times.fill_null(0).to_numpy()
+    known = times + lags
+
+    ties = [events[name] for name in fields if not pa.types.is_null(events[name].type)]
+    sortable = pa.table({str(i): values for i, values in enumerate([event_codes, known, *ties])})
+    order = pc.sort_indices(sortable, [(name, "ascending") for name in sortable.column_names]).to_numpy()
+    event_codes = event_codes[order]
+    first = np.searchsorted(event_codes, row_codes, "left")
+    last = np.where(row_codes < 0, first, np.searchsorted(event_codes, row_codes, "right"))
+    stops = _bisect(known[order], now - delay, first, last)
+    counts = np.minimum(stops - first, join.latest)
+
+    chunks = []
+    bounds = np.flatnonzero(np.diff(np.cumsum(counts) // CHUNK_EVENTS)) + 1
+    for chunk in np.split(np.arange(len(now)), bounds):
+        offsets = np.concatenate([[0], np.cumsum(counts[chunk])])
+        taken = order[np.arange(offsets[-1]) + np.repeat(stops[chunk] - offsets[1:], counts[chunk])]
+        ages = (np.repeat(now[chunk], counts[chunk]) - times[taken]) / (DAY if clock == "time" else 1)
+        members = [stamps.take(taken), pa.array(ages), *(_shrink(events[name].take(taken)) for name in fields)]
+        structs = pa.StructArray.from_arrays(members, [join.event_time, join.name_age(fields), *fields])
+        chunks.append(pa.ListArray.from_arrays(offsets, structs))
+    return pa.chunked_array(chunks)
+
+
+def _read_columns(data: Any, names: Sequence[str], reads_all: bool = False) -> dict[str, pa.Array]:
+    """Read the named columns, and optionally all others, as plain arrays."""
+    present = data.column_names if isinstance(data, pa.Table) else list(getattr(data, "columns", ()))
+    others = [name for name in present if isinstance(name, str) and name.lower() not in map(str.lower, names)]
+    names = list(dict.fromkeys([*names, *(others if reads_all else ())]))
+    table = to_arrow_table(data, names)
+    require_columns_exactly_once(names, table.column_names)
+    columns = {}
+    for name in names:
+        values = table[name].cast(pa.large_string()) if is_text(table[name].type) else table[name]
+        values = decode_arrow_encodings(values.combine_chunks())
+        if pa.types.is_timestamp(values.type):  # Spark's precision
+            values = values.cast(pa.timestamp("us", values.type.tz), safe=False)
+        columns[name] = values
+    return columns
+
+
+def _shrink(values: pa.Array) -> pa.Array:
+    return values.cast(pa.string()) if is_text(values.type) else values
+
+
+def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Array, Any]:
+    """Return the microseconds in UTC, the timestamps, and by how many microseconds each true time may be later."""
+    if getattr(values.type, "tz", None):
+        return values.cast(pa.int64()), values, 0
+    if not is_text(values.type):
+        local = values.cast(pa.timestamp("us"))
+        return _attach_zone(local, zone).cast(pa.int64()), local, (DAY - 1) * pa.types.is_date(values.type)
+    texts = trim_and_mask_missing(values, plan.NO_TIME)
+    parsed = parse_times(pc.if_else(pc.match_substring_regex(texts, plan.ISO_TIME), texts, None), "UTC")
+    if parsed.null_count > texts.null_count:
+        raise DataError(plan.BAD_TIME.format(name) + repr(texts.filter(parsed.is_null()).drop_null()[0].as_py()))
+    has_offset = pc.match_substring_regex(texts, plan.UTC_OFFSET)
+    micros = pc.if_else(has_offset, parsed.cast(pa.int64()), _attach_zone(parsed, zone).cast(pa.int64()))
+    is_date = pc.match_substring_regex(texts, plan.ISO_DATE).fill_null(False).to_numpy(zero_copy_only=False)
+    return micros, pc.if_else(has_offset, to_naive_local_time(parsed, zone), parsed), (DAY - 1) * is_date
+
+
+def _encode_keys(
+    join: EventJoin, rows: dict[str, pa.Array], events: dict[str, pa.Array], forms: Sequence[str]
+) -> Array:
+    """Number the distinct keys of the rows, followed by those of the events. A key with a null gets -1."""
+    codes: Any = None
+    for name, event_name, form in zip(join.key, join.event_key, forms, strict=True):
+        both = [each if form == "same" else _format_key(each, form) for each in (rows[name], events[event_name])]
+        own = _encode(pa.concat_arrays(both))
+        if codes is not None:
+            own = _encode(pa.array(codes * len(own) + own, mask=(codes < 0) | (own < 0)))
+        codes = own
+    return np.asarray(codes)
+
+
+def _encode(values: pa.Array) -> Array:
+    return np.where(null_mask(values), -1, values.dictionary_encode().indices.fill_null(0)).astype(np.int64)
+
+
+def _format_key(values: pa.Array, form: str) -> pa.Array:
+    texts = values.cast(pa.large_string())
+    if pa.types.is_floating(values.type):  # pandas stores integers with nulls as floats
+        is_whole = pc.and_(pc.equal(pc.floor(values), values), pc.less(pc.abs(values), 2.0**63))
+        digits = values.cast(pa.int64(), safe=False).cast(pa.large_string())
+        texts = pc.if_else(pc.is_nan(values), None, pc.if_else(is_whole, digits, texts))
+    return pc.replace_substring_regex(texts, plan.WHOLE_NUMBER, r"\1") if form == "number" else texts
+
+
+def _bisect(times: Array, cutoffs: Array, low: Array, high: Array) -> Array:
+    """Return the first position (N,) in each sorted range `times[low:high]` that is at or after its cutoff."""
+    while (is_open := low < high).any():
+        middle = (low + high) // 2
+        is_before = is_open & (times.take(middle, mode="clip") < cutoffs)
+        low, high = np.where(is_before, middle + 1, low), np.where(is_before, high, middle)
+    return low

@@ -1,0 +1,144 @@
+"""The join on Spark, as one lazy query that reads each input once.
+
+A join on the key would pair each row with all events of its key. Instead, the events of a key are sorted and cut into
+blocks of `latest`, and each block is prefixed with its predecessor. Rows and blocks are then sorted together, and a row
+takes the last block that starts before its time. Those two blocks contain its history. A task thus holds O(`latest`)
+events besides Spark's sorts, which spill to disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, Window
+from pyspark.sql import functions as F
+
+from sparkdl._base.versions import try_cast
+from sparkdl.data.event_join import plan
+from sparkdl.data.event_join.plan import DAY, EventJoin
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spark.columns import EPOCH, match_columns, quote_column, to_arrow_field
+from sparkdl.errors import DataError
+
+ROW_COLUMN = "row{}"
+
+
+def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame) -> DataFrame:
+    """Return `rows` with the column of histories."""
+    if rows.isStreaming or events.isStreaming:
+        raise DataError("Events are attached to batch DataFrames; got a streaming one. Attach them in foreachBatch.")
+    join.require_new_column(rows.columns)
+    names = rows.columns
+    require_columns_exactly_once(names, names)
+    rows, row_types = _match(rows, [*join.key, join.time])
+    events, event_types = _match(events, [*join.event_key, join.event_time, *(join.fields or ())], join.fields is None)
+    fields = join.select_fields(event_types)
+    clock, delay = join.choose_clock(row_types, event_types)
+    forms = join.choose_key_forms(row_types, event_types)
+    kinds = row_types[join.time], event_types[join.event_time]
+    if clock == "time":
+        has_zone = any(getattr(kind, "tz", None) for kind in kinds)
+        zone = F.current_timezone() if has_zone and not join.zone else F.lit(join.zone or "UTC")
+        now, _, _ = _read_times(join.time, kinds[0], zone)
+        time, stamp, lag = _read_times(join.event_time, kinds[1], zone)
+    else:
+        stamp, lag = quote_column(join.event_time), F.lit(0)
+        now, time = _read_numbers(quote_column(join.time), clock), _read_numbers(stamp, clock)
+
+    keys = [f"key{i}" for i in range(len(forms))]
+    members = {f"field{i}": name for i, name in enumerate(fields)}
+    events = events.select(
+        *_select_keys(join.event_key, event_types, forms),
+        (time + lag).alias("known"),
+        time.alias("time"),
+        stamp.alias("stamp"),
+        *(quote_column(name).alias(alias) for alias, name in members.items()),
+    )
+    rows = rows.select(
+        *(quote_column(name).alias(ROW_COLUMN.format(i)) for i, name in enumerate(rows.columns[: len(names)])),
+        *_select_keys(join.key, row_types, forms),
+        (now - delay).alias("known"),
+        now.alias("now"),
+    )
+    # A row has no block number, so it precedes the blocks that start at its cutoff.
+    preceding = Window.partitionBy(*keys).orderBy("known", "block").rowsBetween(Window.unboundedPreceding, 0)
+    merged = rows.unionByName(_build_blocks(events, keys, list(members), join.latest), allowMissingColumns=True)
+    merged = merged.withColumn("near", F.last("near", ignorenulls=True).over(preceding)).where(F.col("block").isNull())
+    merged = merged.withColumn("near", F.filter("near", lambda event: event["known"] < F.col("known")))
+
+    def finish(event: Column) -> Column:
+        age = (F.col("now") - event["time"]) / (DAY if clock == "time" else 1)
+        values = (event[alias].alias(name) for alias, name in members.items())
+        return F.struct(event["stamp"].alias(join.event_time), age.alias(join.name_age(fields)), *values)
+
+    count = min(join.latest, 2**30)
+    history = F.transform(F.slice("near", F.greatest(F.size("near") - count + 1, F.lit(1)), F.lit(count)), finish)
+    own = (F.col(ROW_COLUMN.format(i)).alias(name) for i, name in enumerate(names))
+    return merged.select(*own, F.coalesce(history, F.array()).alias(join.column))
+
+
+def _build_blocks(events: DataFrame, keys: Sequence[str], fields: Sequence[str], size: int) -> DataFrame:
+    """Return each block's key, its number, its first time, and as "near" its events after those of its predecessor."""
+    by_key = Window.partitionBy(*keys)
+    for name in (*keys, "known"):
+        events = events.where(F.col(name).isNotNull())
+    order = [F.asc_nulls_last(name) for name in ("known", *fields)]
+    events = events.withColumn("number", F.row_number().over(by_key.orderBy(*order)) - 1)
+    collected = F.sort_array(F.collect_list(F.struct("number", "known", "time", "stamp", *fields)))
+    grouped = events.groupBy(*keys, F.floor(F.col("number") / size).alias("block"))
+    blocks = grouped.agg(F.min("known").alias("known"), collected.alias("own"))
+    previous = F.coalesce(F.lag("own").over(by_key.orderBy("block")), F.array())
+    return blocks.select(*keys, "block", "known", F.concat(previous, "own").alias("near"))
+
+
+def _match(df: DataFrame, names: Sequence[str], reads_all: bool = False) -> tuple[DataFrame, dict[str, pa.DataType]]:
+    """Return `df` with the columns spelled as in `names`, and the types of those or of all its columns."""
+    df = match_columns(df, names)
+    names = [*names, *(name for name in df.columns if reads_all and name not in names)]
+    require_columns_exactly_once(names, df.columns)
+    return df, {name: to_arrow_field(df.schema[name], "UTC").type for name in names}
+
+
+def _read_numbers(values: Column, clock: str) -> Column:
+    return values.cast("long") if clock == "int64" else F.nanvl(values.cast("double"), F.lit(None))
+
+
+def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Column, Column]:
+    """Return the microseconds in UTC, the timestamps, and by how many microseconds each true time may be later."""
+
+    def count_micros(local: Column) -> Column:
+        # Spark's functions on timestamps would apply the session's time zone.
+        seconds = (F.convert_timezone(zone, F.lit("UTC"), local) - F.expr(EPOCH)).cast("decimal(18,6)")
+        return (seconds * 1_000_000).cast("long")
+
+    values = quote_column(name)
+    if getattr(kind, "tz", None):
+        return F.unix_micros(values), values, F.lit(0)
+    if not is_text(kind):
+        local = values.cast("timestamp_ntz")
+        return count_micros(local), local, F.lit((DAY - 1) * pa.types.is_date(kind))
+    texts = F.when(~F.trim(values).isin(*plan.NO_TIME), F.trim(values))
+    parsed = F.when(texts.rlike(plan.ISO_TIME), try_cast(texts, "timestamp_ntz"))
+    error = F.raise_error(F.concat(F.lit(plan.BAD_TIME.format(name)), texts))
+    local = F.coalesce(parsed, F.when(texts.isNotNull(), error))
+    # The seconds are optional before an offset, but not for Spark.
+    instants = try_cast(F.regexp_replace(texts, r"^(.{11}\d\d:\d\d)(?!:)", "$1:00"), "timestamp")
+    instants = F.when(texts.rlike(plan.UTC_OFFSET), F.unix_micros(instants))
+    utc = F.expr(EPOCH) + F.expr("INTERVAL '0.000001' SECOND") * instants
+    shown = F.convert_timezone(F.lit("UTC"), zone, utc)
+    lag = F.when(texts.rlike(plan.ISO_DATE), DAY - 1).otherwise(0)
+    return F.coalesce(instants, count_micros(local)), F.coalesce(shown, local), lag
+
+
+def _select_keys(names: Sequence[str], types: plan.Types, forms: Sequence[str]) -> list[Column]:
+    keys = []
+    for i, (name, form) in enumerate(zip(names, forms, strict=True)):
+        values = quote_column(name)
+        key = values if form == "same" else values.cast("string")
+        if pa.types.is_floating(types[name]):  # pandas stores integers with nulls as floats
+            whole = try_cast(values, "long")
+            key = F.when(whole == values, whole.cast("string")).when(~F.isnan(values), key)
+        keys.append((F.regexp_replace(key, plan.WHOLE_NUMBER, "$1") if form == "number" else key).alias(f"key{i}"))
+    return keys
