@@ -103,7 +103,7 @@ class LanguageModelRecipe(AdapterRecipe):
         training = apply_defaults(given.training, batch_size=BATCH)
         epochs = math.ceil(UPDATES * training.batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(epochs, MAX_EPOCHS))
-        if training.int8 is None and training.precision == "float32":
+        if training.int8 is None and training.precision != "bfloat16":
             training = replace(training, int8=has_int8_kernel(training.dtype))
         net = build_named_model(info, info.shape, 1)
         return fill_finetuning_defaults(net, info, given._replace(training=training), RATES)

@@ -32,6 +32,7 @@ ADVISED_SPEEDUP = 1.3
 LONG_FIT_S = 1200.0  # estimated; the timing and its compilation take up to a minute
 TIMED_ROWS = 256  # per worker
 TIMED_STEPS = 4
+MIN_TIMED_FIT = 2 * TIMED_STEPS * 11  # minibatches, from which `MIN_SPEEDUP` repays the timing
 TIMEOUT_S = 600.0
 
 

@@ -30,6 +30,7 @@ from sparkdl.fitting.plan.balance import can_balance, has_large_batches
 from sparkdl.fitting.plan.memory import check_training_memory, is_model_divided, measure_demands
 from sparkdl.fitting.plan.precision import (
     LONG_FIT_S,
+    MIN_TIMED_FIT,
     adopt_precision,
     advise_on_precision,
     choose_precision,
@@ -121,6 +122,10 @@ def train(
         plan.log_departures()
         fit_spec, run, writer = _initialize(plan, dataset)
         stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
+        exact = fit_spec.model
+        # Timing, calibration and the verdict also use the int8 matrices, so the workers never need the exact ones.
+        fit_spec = _quantize_if_int8(fit_spec, plan.quantized)
+        stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
         requested = fit_spec.training.precision
         if (precision := _resolve_precision(plan, dataset, fit_spec, run.params)) != requested:
             fit_spec = with_precision(fit_spec, precision)
@@ -128,12 +133,9 @@ def train(
             if writer is not None:
                 writer.about = {**writer.about, "precision": precision}
         if on_start is not None:
-            on_start(fit_spec, run)
+            on_start(replace(fit_spec, model=exact), run)
         Callbacks(plan.callbacks).start_phase("starting the workers")
         outcome.begin(run)
-        # Calibration and the verdict also use the int8 matrices, so the workers never need the exact ones.
-        fit_spec = _quantize_if_int8(fit_spec, plan.quantized)
-        stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
         if _is_driver_idle(plan, dataset) and plan.is_assessed and not awaits_refit(fit_spec.info):
             planned = plan.synchronous or plan.fit_spec
             finisher = plan.finisher.start_early(planned, plan.freeze, dataset.shards, dataset.backend, stack)
@@ -232,6 +234,8 @@ def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, param
     fit_spec = replace(fit_spec, info=drop_fine_tuned_encoder_weights(fit_spec.info))
     with _limit_blas(fit_spec, dataset.shards, dataset.backend):
         if training.precision == "auto":
+            if plan.workload.steps * training.accumulate < MIN_TIMED_FIT:
+                return "float32"
             return choose_precision(fit_spec, params, dataset.shards, dataset.backend)
         is_float32 = training.precision == "float32" and not training.int8
         if is_float32 and plan.workload.estimate_fit_s(plan.workers, "rare") > LONG_FIT_S:

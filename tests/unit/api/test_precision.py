@@ -125,6 +125,7 @@ def speedups(monkeypatch):
     """Each worker's speedup in bfloat16. The gradients run, but no test depends on their time."""
     by_worker = [2.0, 2.0]
     measure = choice._time_gradients
+    monkeypatch.setattr(execution, "MIN_TIMED_FIT", 0)
     monkeypatch.setattr(choice, "_has_bfloat16", lambda handle: by_worker[handle.part] > 0)
     monkeypatch.setattr(
         choice, "_time_gradients", lambda task, handle: measure(task, handle) and by_worker[handle.part]
@@ -140,6 +141,11 @@ def test_auto_takes_bfloat16_only_if_every_worker_gains(slowest, expected, speed
     np.testing.assert_array_equal(model.params, fit_once(expected, workers=2).params)
     assert model.model.precision == "auto"
     assert model.settings["training.precision"].value == expected
+
+
+def test_a_fit_too_short_to_repay_the_timing_stays_in_float32(monkeypatch):
+    monkeypatch.setattr(choice, "measure_speedup", None)
+    assert fit(precision="auto").settings["training.precision"].value == "float32"
 
 
 def test_a_resumed_fit_keeps_the_choice_of_auto(speedups, tmp_path):
@@ -189,6 +195,7 @@ def test_a_failed_timing_does_not_end_a_fit_in_float32(monkeypatch):
 
 def test_a_divided_model_is_never_sent_whole_to_be_timed(monkeypatch):
     monkeypatch.setattr(choice, "measure_speedup", None)
+    monkeypatch.setattr(execution, "MIN_TIMED_FIT", 0)
     assert fit(precision="auto", strategy=ModelParallel(), workers=2).updates
 
 

@@ -73,6 +73,13 @@ def test_a_fit_that_passes_equals_one_that_asks_for_int8(folders, name):
     np.testing.assert_array_equal(model.params, fit(folders[name], int8=True).params)
 
 
+@pytest.mark.parametrize("name", ["bert", "llama"])
+def test_the_precision_auto_keeps_int8(folders, name):
+    model = fit(folders[name], precision="auto")
+    assert model.settings["training.int8"].value is True
+    np.testing.assert_array_equal(model.params, fit(folders[name]).params)
+
+
 @pytest.mark.parametrize(("name", "expected"), [("bert", True), ("spiked", False)])
 def test_further_training_checks_the_stored_weights(folders, name, expected):
     model = fit(None, weights=fit(folders[name], TEXTS[:20]))
