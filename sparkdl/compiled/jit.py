@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -13,6 +14,8 @@ from sparkdl.compiled.cache import KernelCache, hold_compile_lock
 from sparkdl.errors import TrainingError
 
 log = logging.getLogger(__name__)
+
+GC_THRESHOLD = 100_000  # new objects between two collections
 
 # For each kernel and signature loaded by this process, the time it waited for compilation; 0 for a cache hit.
 COMPILE_SECONDS: dict[tuple[str, tuple[Any, ...]], float] = {}
@@ -83,10 +86,24 @@ def _load_or_compile_with_lock(
         entry_point = load_or_compile(signature)
     else:
         _log_first_compilation()
-        with hold_compile_lock(cache.name):
+        with hold_compile_lock(cache.name), _collect_garbage_rarely():
             entry_point = load_or_compile(signature)
     COMPILE_SECONDS.setdefault((cache.name, signature), 0.0 if cached else time.perf_counter() - start)
     return entry_point
+
+
+@contextmanager
+def _collect_garbage_rarely() -> Iterator[None]:
+    """Raise the garbage collector's threshold, because the compiler's many small objects cost a tenth of its time."""
+    usual = gc.get_threshold()[0]
+    is_raised = 0 < usual < GC_THRESHOLD  # otherwise an enclosing block or another thread restores it
+    if is_raised:
+        gc.set_threshold(GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        if is_raised:
+            gc.set_threshold(usual)
 
 
 @functools.cache
