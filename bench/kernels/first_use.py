@@ -4,6 +4,11 @@
 
 Each network runs in three new processes: one with an empty kernel cache, one with the cache that the first filled, and
 one with only the portable code that `sparkdl pack` ships. Times are CPU seconds and include importing numba.
+
+    python -m bench.kernels.first_use --spark
+
+measures the wall time of a fit and of a transform in new applications beside a warm driver, on executors whose cache is
+empty or filled.
 """
 
 from __future__ import annotations
@@ -18,6 +23,7 @@ import time
 
 import numpy as np
 
+import sparkdl
 from sparkdl import nn
 from sparkdl._base.text import format_table
 from sparkdl.compiled import kernel_status
@@ -26,6 +32,7 @@ from sparkdl.optim import Adam
 
 SHAPES = {"mlp": (16,), "cnn": (8, 8, 1), "resnet20": (32, 32, 3), "mobilenet_v1": (32, 32, 3)}
 BATCH_SIZE, CLASSES = 32, 10
+SPARK_ROWS = 20_000
 
 
 def run_first_step(name: str) -> None:
@@ -40,9 +47,49 @@ def run_first_step(name: str) -> None:
     print(f"{time.process_time() - start:.2f}", kernel_status().loaded, hashlib.sha256(params.tobytes()).hexdigest())
 
 
+def run_spark_job(job: str, master: str, executor_cache: str, model_path: str) -> None:
+    """Print the wall time of a fit or of a transform, and a hash of its result."""
+    from pyspark.sql import SparkSession
+    from pyspark.sql import functions as F
+
+    os.environ["PYSPARK_PYTHON"] = sys.executable
+    settings = {"spark.executorEnv.NUMBA_CACHE_DIR": executor_cache, "spark.executorEnv.PYTHONPATH": os.getcwd()}
+    with SparkSession.builder.master(master).config(map=settings).getOrCreate() as spark:
+        rows = spark.range(SPARK_ROWS, numPartitions=2).select(
+            *(F.sin(F.col("id") * k).alias(f"x{k}") for k in (1, 2, 3))
+        )
+        rows = rows.withColumn("y", (F.col("x1") > F.col("x2")).cast("int"))
+        rows.count()  # waits for the executors
+        start = time.perf_counter()
+        if job == "fit":
+            model = sparkdl.fit(rows, "tabular", label="y", epochs=3, workers=2)
+            result = model.params
+            model.save(model_path, overwrite=True)
+        else:
+            result = np.array(sparkdl.load(model_path).transform(rows).agg(F.sum("prediction")).first())
+        print(f"{time.perf_counter() - start:.2f}", hashlib.sha256(result.tobytes()).hexdigest())
+
+
+def compare_executors() -> None:
+    """Print one table row per Spark job."""
+    rows = [("job", "new executors (s)", "warm executors (s)", "ratio", "identical results")]
+    with tempfile.TemporaryDirectory() as warm:
+        for job in ("fit", "transform"):
+
+            def run(master: str, executor_cache: str, job: str = job) -> list[str]:
+                arguments = "--job", job, master, executor_cache, f"{warm}/model"
+                return run_in_new_process(warm, "-m", __spec__.name, *arguments)[-2:]
+
+            run("local[2]", warm)  # fills the driver's cache
+            with tempfile.TemporaryDirectory() as empty:
+                new, old = (run("local-cluster[2,1,1024]", cache) for cache in (empty, warm))
+            rows.append((job, new[0], old[0], f"{float(new[0]) / float(old[0]):.2f}", str(new[1] == old[1])))
+    print(format_table(rows))
+
+
 def run_in_new_process(cache: str, *arguments: str) -> list[str]:
     """Run Python with a kernel cache folder, and return the words that it prints."""
-    env = os.environ | {"NUMBA_CACHE_DIR": cache, "OPENBLAS_NUM_THREADS": "1"}
+    env = os.environ | {"NUMBA_CACHE_DIR": cache, "OPENBLAS_NUM_THREADS": "1", "SPARKDL_COMPILED": "1"}
     return subprocess.check_output([sys.executable, *arguments], env=env, text=True).split()
 
 
@@ -63,7 +110,14 @@ def main() -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("network", nargs="?", choices=SHAPES, help="run only its first step, in this process")
-    if network := parser.parse_args().network:
-        run_first_step(network)
+    parser.add_argument("--spark", action="store_true", help="compare new and warm executors")
+    parser.add_argument("--job", nargs=4, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.network:
+        run_first_step(args.network)
+    elif args.job:
+        run_spark_job(*args.job)
+    elif args.spark:
+        compare_executors()
     else:
         main()

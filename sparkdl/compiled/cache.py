@@ -3,7 +3,7 @@
 Each file holds one kernel for one argument signature: a SHA-256 checksum followed by numba's pickle of the machine
 code. The folder name identifies the format version and the compilation target, and the file name identifies the source
 code, so outdated files are never read. Files are written atomically, and reach other hosts only as part of the user's
-own Python environment. There, code for the CPU's instruction set level stands in for code for its exact model.
+own Python environment or Spark job. There, code for the CPU's instruction set level stands in for code for its model.
 
 Loading a file executes its content. Files are therefore ignored unless they belong to the current user, root or the
 owner of the installed package or Python environment, and are not world-writable.
@@ -19,13 +19,13 @@ import pickle
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from sparkdl._base.logs import inform
-from sparkdl.compiled.fingerprint import _hash_portable_target, hash_compile_target
+from sparkdl.compiled.fingerprint import _hash_portable_target, hash_compile_target, hash_source, list_kernel_modules
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +35,8 @@ PACKAGE_ROOT = Path(__file__).parent / "__pycache__"  # filled by `python -m spa
 # Below `sys.prefix`, and filled by `sparkdl pack`. A package that is shipped as a zip file finds it too.
 ENVIRONMENT_FOLDER = "share/sparkdl"
 CHECKSUM_BYTES = 32
+
+_load_received: Callable[[], Mapping[str, Any]] = dict  # set by `receive_kernels`
 
 
 @functools.cache
@@ -84,6 +86,40 @@ def _iter_cache_folders() -> Iterator[Path]:
             return
 
 
+def list_cached_kernels() -> list[Path]:
+    """List this host's cache files of the current source code, for any CPU. numba is not imported."""
+    roots = Path(sys.prefix, ENVIRONMENT_FOLDER), *_list_cache_roots(prefer_package=True)
+    paths = sorted(path for root in roots for path in root.glob(f"kernels-v{FORMAT_VERSION}-*/*-*-*.kernel"))
+    return [path for path in paths if path.name.split("-")[-2] in map(hash_source, list_kernel_modules())]
+
+
+def read_trusted_file(path: Path) -> bytes:
+    """Return the content of a cache file, or nothing if it is missing or not trusted."""
+    with suppress(OSError), os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        if _has_trusted_permissions(os.fstat(file.fileno())):
+            return file.read()
+    return b""
+
+
+def receive_kernels(load: Callable[[], Mapping[str, Any]]) -> None:
+    """Let this process use the files that `load` returns, as buffers by "folder/name", where its cache lacks them."""
+    global _load_received
+    _load_received = load
+
+
+def read_received_kernels() -> Mapping[str, Any]:
+    """Return the cache files that this process has received, or none if their sender has removed them."""
+    with suppress(OSError):
+        return _load_received()
+    return {}
+
+
+def _iter_file_contents(name: str) -> Iterator[tuple[Path, bytes]]:
+    for folder in _iter_cache_folders():
+        yield folder / name, read_trusted_file(folder / name)
+        yield folder / name, bytes(read_received_kernels().get(f"{folder.name}/{name}", b""))
+
+
 def _make_cache_folder_name(target: str | None = None) -> str:
     return f"kernels-v{FORMAT_VERSION}-{target or hash_compile_target()}"
 
@@ -110,13 +146,9 @@ class KernelCache:
 
     def read(self, signature: tuple[Any, ...]) -> bytes | None:
         """Return the serialized machine code for the argument types, or None if no intact, trusted file exists."""
-        name = self._make_file_name(signature)
-        for folder in _iter_cache_folders():
-            with suppress(OSError), os.fdopen(os.open(folder / name, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-                if _has_trusted_permissions(os.fstat(file.fileno())):
-                    checksum, payload = file.read(CHECKSUM_BYTES), file.read()
-                    if checksum == _compute_checksum(folder / name, payload):
-                        return payload
+        for path, content in _iter_file_contents(self._make_file_name(signature)):
+            if content[:CHECKSUM_BYTES] == _compute_checksum(path, content[CHECKSUM_BYTES:]):
+                return content[CHECKSUM_BYTES:]
         return None
 
     def write(self, signature: tuple[Any, ...], payload: bytes) -> None:

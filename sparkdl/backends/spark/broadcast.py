@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 import pickle
@@ -10,6 +11,7 @@ import uuid
 import weakref
 from collections import OrderedDict, deque
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import numpy as np
@@ -19,6 +21,8 @@ from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl.backends.spark.connect.values import broadcast_via_connect
 from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
+from sparkdl.compiled.cache import list_cached_kernels, read_trusted_file, receive_kernels
+from sparkdl.compiled.dispatch import are_kernels_requested
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import OUT_OF_MEMORY, SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
@@ -56,15 +60,19 @@ class BroadcastValue(Generic[T]):
 
     Arrays are broadcast directly. Other values go through cloudpickle, because they may hold classes from a notebook or
     the main script. Each worker process unpickles them once, and maps their arrays from a file shared by the executor.
+    Reading the value gives the process access to `kernels`, the driver's cache files.
     """
 
-    def __init__(self, broadcast: Broadcast[Any], key: int | None) -> None:
+    def __init__(self, broadcast: Broadcast[Any], key: int | None, kernels: BroadcastValue[Any] | None = None) -> None:
         self._broadcast, self._key = broadcast, key
+        self._kernels = kernels
         self._obsolete = () if key is None else tuple(_destroyed.copy())  # Spark does not tell the Python workers
 
     @property
     def value(self) -> T:
         """The broadcast value, cached in the worker process."""
+        if (kernels := self._kernels) is not None:
+            receive_kernels(lambda: kernels.value)
         if self._key is None:
             return self._broadcast.value  # type: ignore[no-any-return]
         if self._key not in _worker_cache:
@@ -113,9 +121,25 @@ def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
     if isinstance(value, np.ndarray):
         sent: Any = _ArrayAsBytes(value) if read_security(spark).encrypts_disks else value
         return BroadcastValue(_broadcast(spark, sent, value.nbytes), None)
+    is_local = spark.sparkContext._jsc.sc().isLocal()  # its workers read the driver's cache
+    paths = () if is_local or not are_kernels_requested() else tuple(list_cached_kernels())
+    kernels = _broadcast_kernels(spark, spark.sparkContext.applicationId, paths) if paths else None
+    return _broadcast_pickled(spark, value, kernels)
+
+
+def _broadcast_pickled(spark: SparkSession, value: T, kernels: BroadcastValue[Any] | None) -> BroadcastValue[T]:
     data = to_bytes(value)
     # Spark's ids start anew in each application, so a destroyed one would later stand for a live value.
-    return BroadcastValue(_broadcast(spark, data, len(data)), uuid.uuid4().int)
+    return BroadcastValue(_broadcast(spark, data, len(data)), uuid.uuid4().int, kernels)
+
+
+@functools.lru_cache(maxsize=1)
+def _broadcast_kernels(spark: SparkSession, application: str, paths: tuple[Path, ...]) -> BroadcastValue[Any]:
+    """Broadcast the trusted ones of the cache files, as arrays that workers map, once per application."""
+    files = {f"{path.parent.name}/{path.name}": content for path in paths if (content := read_trusted_file(path))}
+    shared = _broadcast_pickled(spark, {name: np.frombuffer(file, np.uint8) for name, file in files.items()}, None)
+    _delete_file_when_unused(shared._broadcast)
+    return shared
 
 
 def broadcast_cached(spark: SparkSession, value: T, *, owner: object = None) -> SharedValue[T]:

@@ -177,10 +177,11 @@ def _encode_partition(
     batches: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
+    packing = packings.value[table]  # arrives with the driver's kernels
     compile_in_background()
     rows = read(iter(batches))
     return _serialize_blocks(
-        encode_rows_and_group_by_shard(rows, packings.value[table], placement, get_partition_index(), is_validation)
+        encode_rows_and_group_by_shard(rows, packing, placement, get_partition_index(), is_validation)
     )
 
 

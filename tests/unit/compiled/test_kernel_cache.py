@@ -206,3 +206,26 @@ def test_key_tracks_code_and_its_dependencies_but_not_prose(
     monkeypatch.setattr(pkgutil, "get_data", get_edited_data)
     clear_memoized()
     assert (fingerprint.hash_source(f"sparkdl.ops.fast.{kernel}") != before) == changes
+
+
+@pytest.mark.parametrize("fault", [None, "another processor", "writable by others", "damaged"])
+def test_an_executor_uses_only_trusted_files_of_the_driver_for_its_processor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str | None
+) -> None:
+    kernel = KernelCache(f"example-{fingerprint.hash_source('sparkdl.optim.fast')}")
+    kernel.write(SIGNATURE, b"code")
+    KernelCache("example-outdated").write(SIGNATURE, b"code")
+    (path,) = cache.list_cached_kernels()
+    if fault == "writable by others":
+        path.chmod(0o666)
+    if fault == "damaged":
+        path.write_bytes(path.read_bytes()[:-1])
+    sent = {f"{path.parent.name}/{path.name}": cache.read_trusted_file(path)}
+    path.unlink()
+    if fault == "another processor":
+        monkeypatch.setattr(cache, "hash_compile_target", lambda: "other")
+        cache.find_writable_folder.cache_clear()
+    monkeypatch.setattr(cache, "_load_received", dict)
+    assert kernel.read(SIGNATURE) is None
+    cache.receive_kernels(lambda: sent)
+    assert kernel.read(SIGNATURE) == (None if fault else b"code")
