@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ[_name] = "1"  # set before NumPy is imported, for deterministic results
+os.environ.setdefault("SPARKDL_COMPILED", "1")  # tiny fits would otherwise leave the kernels untested
 
 # Full garbage collections are rare, because each one visits all collected tests and all cached syntax trees.
 gc.set_threshold(*gc.get_threshold()[:2], 200)

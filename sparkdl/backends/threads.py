@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from sparkdl.backends import base
 from sparkdl.comm import Transport, TransportOptions, in_process_group
 from sparkdl.comm.rendezvous import AllGather
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.shards.local import LocalShards
 from sparkdl.errors import InvalidValueError
@@ -119,7 +120,7 @@ class LocalBackend:
         with _pools as pools:
             if self.threads not in pools:
                 pools[self.threads] = ThreadPoolExecutor(self.threads)
-            return functools.reduce(plus, pools[self.threads].map(fn, shards.handles))
+            return functools.reduce(plus, pools[self.threads].map(inherit_kernels(fn), shards.handles))
 
     @property
     def driver_host(self) -> str:

@@ -2,7 +2,8 @@
 
 numba kernels are used whenever numba can be imported, unless SPARKDL_COMPILED=0. The two implementations agree only up
 to rounding, so the choice never depends on the cache: a missing kernel is compiled before its first call, and a first
-run gives the same result as every later run.
+run gives the same result as every later run. Only a whole job that its size shows to be too small to repay compiling
+uses NumPy, unless SPARKDL_COMPILED=1.
 
 If numba fails on a kernel, the process uses NumPy from that call on. The call is repeated, so a compiled function must
 not modify its arguments before its last kernel is loaded.
@@ -15,8 +16,8 @@ import importlib
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import ModuleType
 from typing import ParamSpec, TypeVar
 
@@ -92,11 +93,38 @@ def use_compiled_kernels(on: bool) -> Iterator[None]:
 @contextmanager
 def use_numpy_in_thread() -> Iterator[None]:
     """Use NumPy in the calling thread inside a `with` block, for work that is too small to pay for compiling."""
-    _numpy_threads.add(threading.get_ident())
+    added = {threading.get_ident()} - _numpy_threads  # blocks may be nested
+    _numpy_threads.update(added)
     try:
         yield
     finally:
-        _numpy_threads.discard(threading.get_ident())
+        _numpy_threads.difference_update(added)
+
+
+def use_numpy_if(is_small: bool) -> AbstractContextManager[None]:
+    """Return the context of a job in the calling thread: NumPy if the job is small and the user forces no kernels."""
+    return use_numpy_in_thread() if is_small and is_left_to_size() else nullcontext()
+
+
+def is_left_to_size() -> bool:
+    """Return whether the user has turned compiled kernels neither on nor off."""
+    return are_kernels_requested() and not _override and os.environ.get("SPARKDL_COMPILED") != "1"
+
+
+def iterate_with_numpy(items: Iterator[R]) -> Generator[R, None, None]:
+    """Compute each item as a small job. Unlike a `with` block in a generator, this ends whenever the caller runs."""
+    while (item := _call_with_numpy(next, items, None)) is not None:
+        yield item
+
+
+def inherit_kernels(function: Callable[P, R]) -> Callable[P, R]:
+    """Wrap a function that another thread or process runs, so that it uses NumPy if the calling thread does."""
+    return functools.partial(_call_with_numpy, function) if is_small_job() else function
+
+
+def _call_with_numpy(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    with use_numpy_if(True):
+        return function(*args, **kwargs)
 
 
 @contextmanager
@@ -170,9 +198,14 @@ def are_kernels_requested() -> bool:
     setting = os.environ.get("SPARKDL_COMPILED") or "auto"
     if setting not in ("auto", "0", "1"):
         raise InvalidValueError(
-            f"SPARKDL_COMPILED must be auto or 1 (use compiled kernels), or 0 (use NumPy); got {setting!r}."
+            f"SPARKDL_COMPILED must be auto (by the job's size), 1 (compiled kernels) or 0 (NumPy); got {setting!r}."
         )
     return setting != "0"
+
+
+def is_small_job() -> bool:
+    """Return whether the calling thread uses NumPy because its work is small."""
+    return threading.get_ident() in _numpy_threads
 
 
 def diagnose_numba() -> str:
@@ -198,7 +231,7 @@ def _diagnose_import() -> str:
 
 
 def _are_kernels_active() -> bool:
-    if threading.get_ident() in _numpy_threads:
+    if is_small_job():
         return False
     return (_are_kernels_usable() and not _failures) if _override is None else _override
 

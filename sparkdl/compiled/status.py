@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import NamedTuple
 
-from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested, diagnose_numba
+from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested, diagnose_numba, is_small_job
 from sparkdl.compiled.fingerprint import cpu_features, cpu_name
 from sparkdl.compiled.jit import COMPILE_SECONDS
 from sparkdl.compiled.precision import has_bfloat16_instruction
@@ -54,7 +54,7 @@ def kernel_status() -> KernelStatus:
         'numpy'
     """
     if not are_kernels_enabled():
-        return KernelStatus("numpy", problem=diagnose_numba() if are_kernels_requested() else "")
+        return KernelStatus("numpy", problem=diagnose_numba() if are_kernels_requested() and not is_small_job() else "")
     return _describe_compiled_kernels(len(COMPILE_SECONDS))
 
 

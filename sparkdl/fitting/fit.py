@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.backends import Backend
+from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.source.array_pairs import accept_separate_labels
@@ -38,6 +40,7 @@ from sparkdl.fitting.arguments.settings import (
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.fitting.guesses.short_form import Call, GivenArguments, complete_call
 from sparkdl.fitting.guesses.stored import read_resumed_settings
+from sparkdl.fitting.plan.kernels import is_small_fit
 from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.plan.training_plan import plan_training
@@ -261,10 +264,11 @@ def run_fit(
         request = resolve_arguments(source, spec, shown, valid=valid, **options)
         request = replace(request, hints=call.hints, decisions=[*call.decisions, *request.decisions])
         warn_of_lost_omissions(spec, settings.training, request.strategy)
-        with Outcome(stop) as outcome, display, warn_once():
+        with Outcome(stop) as outcome, display, warn_once(), ExitStack() as kernels:
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:
                 plan = plan_training(request, dataset)
+                kernels.enter_context(use_numpy_if(is_small_fit(plan)))
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 display.show_plan(plan, request.recipe, dataset)

@@ -165,7 +165,8 @@ def _encode_batches(
     encoder = broadcast_encoder.value
     for (column,) in batches:
         values = (value.as_py() for value in column)
-        vectors = encoder.encode(map(_load_image, values) if encoder.modality == "image" else values)
+        # An iterator keeps a task's short batch from counting as a small job.
+        vectors = encoder.encode(map(_load_image, values) if encoder.modality == "image" else iter(values))
         yield to_list_column(vectors)
 
 

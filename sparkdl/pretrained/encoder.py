@@ -8,7 +8,7 @@ import logging
 import operator
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal, cast
@@ -21,12 +21,14 @@ from sparkdl._base.counting import RowCounter, add_rows, show_count
 from sparkdl._base.fields import check_choice
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Shape
+from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.nn import codec
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.preparation import Preparation
+from sparkdl.nn.small_jobs import SMALL_REQUEST_WORK, count_small_rows
 from sparkdl.nn.transforms.fold import fuse_sublayers
 from sparkdl.nn.transforms.quantize import choose_matrix_types, quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
@@ -67,6 +69,7 @@ EXPORTED_FILE = re.compile(
 LORA_RANK = 8
 TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
 BATCH_TEXTS = 4096  # tokenized together
+CHARS_PER_TOKEN = 4
 COUNTED_ROWS = 256  # most rows between two updates of the progress
 BATCH_PIXELS = 8 * 224 * 224
 
@@ -194,8 +197,21 @@ class Encoder:
             TypeError: If `values` is a single value, a dict, a Spark DataFrame or a frame with several columns.
         """
         column = _select_single_column(values)
-        with show_count(RowCounter("embedding", operator.length_hint(column)), uses_stderr=True):
+        counter = RowCounter("embedding", operator.length_hint(column))
+        with show_count(counter, uses_stderr=True), use_numpy_if(self._is_small_job(column)):
             return self._embed_values(value.as_py() if hasattr(value, "as_py") else value for value in column)
+
+    def _is_small_job(self, values: Iterable[Any]) -> bool:
+        """Return whether texts are too few to repay compiling. One text is a request, and an iterator has no size."""
+        if not isinstance(values, Sized) or len(values) < 2 or self.modality != "text" or self.precision != "float32":
+            return False
+        tokens = itertools.accumulate(2 + len(str(text)) / CHARS_PER_TOKEN for text in values)
+        return all(count <= self._small_job_tokens for count in tokens)
+
+    @cached_property
+    def _small_job_tokens(self) -> float:
+        operations = self.net.estimate_cost(self.in_shape).work / self.in_shape[0]
+        return count_small_rows(operations, [self.weights], SMALL_REQUEST_WORK)
 
     def _embed_values(self, remaining: Iterator[Any]) -> Array:
         chunks, truncated = [np.empty((0, self.dim), np.float32)], 0

@@ -30,6 +30,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.descriptors import reserve_descriptors
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.tls import prepare_for_launch
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.distributed.context import BY_RANK, OF_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
 from sparkdl.distributed.driver.launch import LaunchMonitor
@@ -335,7 +336,7 @@ class PeerStrategy(Strategy, ABC):
             states = [{name: stack.enter_context(backend.share(a)) for name, a in part} for part in partitions]
             driver = DriverAddress(group, (backend.driver_host, coordinator.port), network, max_answer_bytes=limit)
             with loop.save_if_failing():
-                peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
+                peers = backend.run_peers(shards, inherit_kernels(partial(run_rank, driver, shared, states)))
 
             def can_add_workers() -> bool:
                 if loop.growth is not None and loop.growth.is_due:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,8 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.inference.single_row import RowEncoder
+from sparkdl.api.inference.small_files import read_ahead
+from sparkdl.compiled.dispatch import iterate_with_numpy
 from sparkdl.nn.losses.graph import has_choices
 
 if TYPE_CHECKING:
@@ -51,7 +54,12 @@ class Predictor:
             return [scorer.predict(rows) if isinstance(rows, np.ndarray) else scorer.predict_steps(rows)]
         encoded = None if isinstance(x, np.ndarray) else self.encoder.encode(x)
         if encoded is None:
-            return scorer.apply_to_chunks(scorer.predict_decoded, convert_prediction_input(x, scorer.data))
+            rows = convert_prediction_input(x, scorer.data)
+            is_small = False
+            if not isinstance(rows, np.ndarray) and isinstance(x, str | os.PathLike) and os.path.exists(x):
+                is_small, rows = read_ahead(scorer, rows)
+            chunks = scorer.apply_to_chunks(scorer.predict_decoded, rows)
+            return iterate_with_numpy(chunks) if is_small else chunks
         step = scorer.max_rows_per_chunk
         return (scorer.predict_decoded(encoded[start : start + step]) for start in range(0, len(encoded), step))
 

@@ -21,11 +21,14 @@ from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
 from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings, report_unreadable_values
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
+from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
+from sparkdl.compiled.dispatch import is_left_to_size, iterate_with_numpy
 from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.arrow_function import create_udf, has_arrow_udf
 from sparkdl.data.spark.columns import (
     Groups,
@@ -40,7 +43,7 @@ from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.parallelism import is_long_scoring_job
-from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from sparkdl.data.spark.scoring_tasks import estimate_rows, split_planned_rows
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
@@ -99,11 +102,13 @@ def transform(
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
     cost = scorer.row_cost.rename(sources)
-    df = split_for_scoring(df, list(sources.values()), cost, spec.shape) if split else df
+    plan = InputPlan(df, list(sources.values()), spec.shape, pruned=False)
+    is_small = is_left_to_size() and estimate_rows(plan) < find_row_limit(scorer)
+    df = split_planned_rows(plan, cost) if split else df
     if cost.is_sampled and COPY in df.columns:
         sources[COPY] = COPY
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
-    score = create_scoring_udf(df.sparkSession, scorer, to_batch)
+    score = create_scoring_udf(df.sparkSession, scorer, to_batch, is_small=is_small)
     struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
     # Spark would push a filter on a plain column below the projection, and run the UDF twice. It pushes only the
     # filters on other columns below a generator.
@@ -168,11 +173,16 @@ def rename_inputs_to_training_names(
 
 
 def create_scoring_udf(
-    spark: SparkSession, scorer: Scorer, to_batch: Callable[..., pa.RecordBatch], output: str | None = None
+    spark: SparkSession,
+    scorer: Scorer,
+    to_batch: Callable[..., pa.RecordBatch],
+    output: str | None = None,
+    *,
+    is_small: bool = False,
 ) -> Any:
     """Broadcast the model and create a UDF that returns a struct of the scorer's columns, or only `output`.
 
-    `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
+    `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns. A small job uses NumPy.
     """
     model, params = fuse_for_inference(scorer.model, scorer.params)
     broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data), owner=scorer.params)
@@ -183,7 +193,8 @@ def create_scoring_udf(
     def score_argument_batches(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
         batches = itertools.starmap(to_batch, arguments)
         with relay_warnings(relay):
-            for scored in replace(_load_broadcast_scorer(broadcast), outputs=outputs).score_batches(batches, split):
+            results = replace(_load_broadcast_scorer(broadcast), outputs=outputs).score_batches(batches, split)
+            for scored in iterate_with_numpy(results) if is_small else results:
                 yield scored if output is None else scored.field(output)
         exclude_modules_from_gc()
 

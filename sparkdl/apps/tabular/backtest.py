@@ -27,6 +27,7 @@ from sparkdl.apps.tabular.networks import Job, Work, train_network
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import DataInfo
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.shards.shard import RawRowArrays
@@ -89,7 +90,8 @@ def start_backtest(
     signals = TrainState(np.zeros(0))
     with single_threaded_blas(), ThreadPoolExecutor(1, "sparkdl-backtest") as thread:
         try:
-            fields = thread.submit(_run_backtest, planned, freeze, rows, planned.training.epochs, signals)
+            backtest = inherit_kernels(_run_backtest)
+            fields = thread.submit(backtest, planned, freeze, rows, planned.training.epochs, signals)
             yield StartedBacktest(planned, signals, fields)
         finally:
             signals.stop("the fit has ended")

@@ -38,6 +38,7 @@ from sparkdl.backends.spark.partial_sums import (
 )
 from sparkdl.backends.spark.retained import RetainedArrays, share_remainder
 from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
@@ -236,6 +237,7 @@ class BaseSparkBackend(ABC):
     ) -> T:
         """Apply `fn` to every shard and reduce the results, with retries. See `Backend.tree_aggregate`."""
         assert isinstance(shards, SparkShards)
+        fn = inherit_kernels(fn)
         pace = pace or AdaptiveTimeout()
         count = len(shards.handles)
         try:

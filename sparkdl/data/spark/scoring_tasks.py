@@ -23,7 +23,7 @@ from pyspark.sql import functions as F
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
 from sparkdl.data.row_cost import COPY, RowCost
-from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, InputPlan
+from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan
 from sparkdl.data.spark._known_plans import classify_query
 from sparkdl.data.spark.columns import quote_column, repartition_by_id
 from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, count_slots, round_to_tasks, weigh_network
@@ -58,7 +58,17 @@ def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shap
         `df` or its repartitioned rows. If the model samples its answers and duplicate rows may land in different
         tasks, the appended column `COPY` numbers the duplicates.
     """
-    plan = InputPlan(df, columns, shape, pruned=False)
+    return split_planned_rows(InputPlan(df, columns, shape, pruned=False), cost)
+
+
+def estimate_rows(plan: InputPlan) -> float:
+    """Estimate the number of rows to score from the size of their sources. It is infinite if that size says little."""
+    return math.inf if plan.df.isStreaming or plan.may_expand else plan.work * TASK_ROW_BYTES / plan.row_bytes
+
+
+def split_planned_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
+    """Compute `split_for_scoring` from a plan that keeps all columns."""
+    df = plan.df
     if df.isStreaming:
         if cost.is_expensive and "Repartition" not in plan.text:
             inform(log, "A stream is scored in one task per partition. To use more slots, call repartition on it first")

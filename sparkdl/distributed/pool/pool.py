@@ -23,6 +23,7 @@ from sparkdl.backends.base import Backend, Shards, WorkerStart, get_job_error
 from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.compiled import KernelStatus
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import Placement
 from sparkdl.distributed.driver.coordinator import GONE
 from sparkdl.distributed.driver.launch import NOTICE_S
@@ -187,7 +188,7 @@ class WorkerPool:
         task = self._launch_stack.enter_context(self._backend.share(self._loop.task.with_shard_sizes(shards.info)))
         self._launch_stack.callback(self._jobs.stop_all)
         self._shards = shards
-        self._run_worker = partial(run_worker, self._jobs.driver, task, shards.handles, self.shares)
+        self._run_worker = inherit_kernels(partial(run_worker, self._jobs.driver, task, shards.handles, self.shares))
         self._queue.shares = [placement.get_hash_ranges(shard) for shard in range(count)]
         self._requested: set[int] = set()  # the shards that the backend has been asked for
         self._has_started = False

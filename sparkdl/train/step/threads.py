@@ -22,6 +22,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.compiled.blas import share_products, single_threaded_blas, warm_up_blas
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.nn import CommunicationHooks, Ctx, Layer, Model
 from sparkdl.nn.model import BatchLossTotals, Objective
 from sparkdl.nn.step_plan import StepPlan
@@ -99,7 +100,7 @@ class MinibatchThreadPool:
 
     def compute_model_outputs(self, model: Model, params: Array, x: Array, *, prepare: bool = False) -> Array:
         """Compute `model.predict_raw` for x, with the rows split across threads."""
-        predict = functools.partial(model.predict_raw, params, prepare=prepare)
+        predict = inherit_kernels(functools.partial(model.predict_raw, params, prepare=prepare))
         count = self._count_useful_threads(model, len(x), cost_in_forward_passes=1)
         if self._pool is None or count == 1:
             with self.share_products():
@@ -111,7 +112,7 @@ class MinibatchThreadPool:
 
     def parallel_map(self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
         """Map `function` over `items` in parallel, preserving their order."""
-        return map(function, items) if self._pool is None else self._pool.map(function, items)
+        return map(function, items) if self._pool is None else self._pool.map(inherit_kernels(function), items)
 
     def limit_blas(self, model: Model, max_rows: int) -> None:
         """Limit the BLAS to one thread until the pool is closed, if the pool's threads can share a training step.
@@ -189,9 +190,10 @@ class _ThreadedForwardBackward:
         """Run all threads and return the loss sums and outputs. If a thread fails, re-raise its error."""
         futures: list[Future[None]] = []
         failed: list[BaseException | None] = []
+        run_pass = inherit_kernels(self._run_thread_pass)
         try:
             for i in range(1, len(self.grads)):
-                futures.append(pool.submit(_call_with_errstate, np.geterr(), self._run_thread_pass, i))  # noqa: PERF401 - needed if a later submit fails
+                futures.append(pool.submit(_call_with_errstate, np.geterr(), run_pass, i))  # noqa: PERF401 - needed if a later submit fails
             self._run_thread_pass(0)
         except BrokenBarrierError as error:
             failed.append(error)

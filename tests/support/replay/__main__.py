@@ -44,6 +44,7 @@ def run_fits(checkouts, patterns, scratch):
     shared = {"NUMBA_CACHE_DIR": os.environ.get("NUMBA_CACHE_DIR", str(PACKAGE_ROOT))}
     shared |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
     shared |= choose_target()
+    shared["SPARKDL_COMPILED"] = os.environ.get("SPARKDL_COMPILED", "1")  # the fits are small enough for NumPy
     command = [sys.executable, "-m", "tests.support.replay.fits", "results.json", *patterns]
     processes = {}
     try:

@@ -1,0 +1,19 @@
+"""Deciding whether a fit is too small to repay compiling its kernels."""
+
+from __future__ import annotations
+
+from sparkdl.fitting.plan.training_plan import FitPlan
+from sparkdl.nn.small_jobs import SMALL_FIT_S, scale_limit
+
+USUAL_NETWORKS = 5  # a model with more bags must have smaller ones
+
+
+def is_small_fit(plan: FitPlan) -> bool:
+    """Return whether the fit uses NumPy. Only its plan counts, so a repeated or resumed fit chooses the same."""
+    model = plan.fit_spec.model
+    training = plan.fit_spec.training
+    # NumPy only emulates low precisions, and virtual workers promise equal bits whatever the plan.
+    if training.int8 or training.precision == "bfloat16" or training.virtual_workers is not None:
+        return False
+    seconds = plan.workload.estimate_fit_s(1, "rare") * max(1, plan.finisher.networks / USUAL_NETWORKS)
+    return seconds <= scale_limit(SMALL_FIT_S, model.net, model.in_shape)

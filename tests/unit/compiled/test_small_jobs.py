@@ -1,0 +1,106 @@
+"""Whole jobs that are too small to repay compiling use NumPy, in all of their threads."""
+
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import sparkdl
+from sparkdl import nn
+from sparkdl.__main__ import main
+from sparkdl.api.inference import small_files
+from sparkdl.compiled import dispatch, kernel_status
+from sparkdl.compiled.kernels import Kernel
+from sparkdl.fitting.plan import kernels
+from sparkdl.nn.small_jobs import scale_limit
+
+X = np.random.default_rng(0).standard_normal((64, 4), np.float32)
+ROWS = pa.table({"x": list(X), "y": (X[:, 0] > 0).astype(int)})
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """The kernels that have run under the default setting."""
+    if not dispatch.are_kernels_enabled():
+        pytest.skip("compiled kernels are off")
+    monkeypatch.delenv("SPARKDL_COMPILED", raising=False)
+    seen, call = [], Kernel.__call__
+    monkeypatch.setattr(Kernel, "__call__", lambda kernel, *args: seen.append(kernel) or call(kernel, *args))
+    return seen
+
+
+def fit(**options):
+    net = nn.Sequential([nn.Dense(8), nn.ReLU(), nn.Dense(2)])
+    return sparkdl.fit(ROWS, net, sparkdl.DataSpec(("x",), "y"), **{"epochs": 2, "workers": 1, **options})
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "tree_aggregate"])
+def test_no_worker_of_a_small_fit_runs_a_kernel(calls, strategy):
+    fit(workers=2, strategy=strategy)
+    assert not calls
+    assert kernel_status().path == "compiled"
+
+
+def test_a_larger_fit_and_a_forced_one_use_the_kernels(calls, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(kernels, "SMALL_FIT_S", 1e-6)
+        larger = fit()
+    assert calls
+    monkeypatch.setenv("SPARKDL_COMPILED", "1")
+    np.testing.assert_array_equal(fit().params, larger.params)
+
+
+def test_a_small_fit_resumes_bitwise_and_without_a_warning(calls, tmp_path, caplog):
+    fit(checkpoints=tmp_path, epochs=1)
+    np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, fit().params)
+    assert "bitwise" not in caplog.text
+
+
+def test_only_a_small_file_is_scored_with_numpy(calls, tmp_path, monkeypatch):
+    model = fit()
+    pq.write_table(ROWS, path := tmp_path / "rows.parquet")
+    small = model.predict(path)
+    assert not calls
+    np.testing.assert_allclose(model.predict(ROWS), small, atol=1e-6)
+    assert calls
+    calls.clear()
+    monkeypatch.setattr(small_files, "MAX_ROWS", len(X) - 1)
+    np.testing.assert_allclose(model.predict(path), small, atol=1e-6)
+    assert calls
+
+
+def test_a_small_job_reaches_its_tasks_but_no_other_thread(calls):
+    with ThreadPoolExecutor(1) as pool, dispatch.use_numpy_if(True):
+        task = pickle.loads(pickle.dumps(dispatch.inherit_kernels(dispatch.are_kernels_enabled)))
+        assert not pool.submit(task).result()
+        assert pool.submit(dispatch.are_kernels_enabled).result()
+        assert not task()
+        assert not dispatch.are_kernels_enabled()
+
+
+def test_layers_that_are_slow_in_numpy_lower_the_limit():
+    assert scale_limit(1.0, nn.Sequential([nn.LSTM(2)]), (3, 2)) < scale_limit(1.0, nn.Dense(2), (2,)) == 1.0
+
+
+def test_the_predict_command_scores_a_small_file_with_numpy(calls, tmp_path):
+    pq.write_table(ROWS, path := tmp_path / "rows.parquet")
+    fit().save(tmp_path / "model")
+    assert not main(["predict", str(tmp_path / "model"), str(path), str(tmp_path / "scored.parquet")])
+    assert pq.read_metadata(tmp_path / "scored.parquet").num_rows == len(X)
+    assert not calls
+
+
+def test_numpy_ends_while_the_caller_holds_an_item(calls):
+    items = dispatch.iterate_with_numpy(dispatch.are_kernels_enabled() for _ in range(2))
+    assert next(items) is False
+    assert dispatch.are_kernels_enabled()
+    assert list(items) == [False]
+
+
+def test_int8_weights_are_never_scored_with_numpy():
+    model = sparkdl.fit(ROWS, nn.Sequential([nn.Dense(256), nn.Dense(256), nn.Dense(2)]), label="y", epochs=1)
+    assert small_files.find_row_limit(model.scorer) > len(X)
+    assert not small_files.find_row_limit(model.quantized().scorer)
