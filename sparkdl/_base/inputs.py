@@ -37,6 +37,23 @@ def concatenate_padded(chunks: Sequence[Array], fill: float = 0.0) -> Array:
     return result
 
 
+def split_histories(events: Array, lengths: Array) -> list[bytes]:
+    """Serialize float32 events (M, K) to one byte string per history. `lengths` (N,) sum to M."""
+    return [events[start:stop].tobytes() for start, stop in pairwise([0, *lengths.cumsum().tolist()])]
+
+
+def join_histories(cells: Array, width: int) -> tuple[Array, Array]:
+    """Return the events (M, width) and the lengths (N,) of serialized histories (N,).
+
+    In a column of plain numbers, as the planner uses, each number becomes one event that repeats it.
+    """
+    if not cells.dtype.hasobject:
+        return cells[:, None].repeat(width, axis=1), np.ones(len(cells), np.int64)
+    histories = cells.tolist()
+    events = np.frombuffer(b"".join(histories), np.float32).reshape(-1, width)
+    return events, np.fromiter(map(len, histories), np.int64, len(cells)) // (events.itemsize * width)
+
+
 @dataclass(frozen=True)
 class Input:
     """One named input of a network, such as an encoded tabular column.

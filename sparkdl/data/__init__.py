@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from sparkdl.data.spec import DataSpec
     from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
     from sparkdl.data.tabular.kinds.chat import Chat
+    from sparkdl.data.tabular.kinds.events import Events
     from sparkdl.data.tabular.kinds.numeric import Number, Sequence
     from sparkdl.data.tabular.kinds.pretrained import Image, Text
     from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
@@ -33,6 +34,7 @@ __all__ = [
     "DataFiles",
     "DataInfo",
     "DataSpec",
+    "Events",
     "Flip",
     "Image",
     "Number",

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.layers.embedding import Embedding
     from sparkdl.nn.layers.embedding_bag import EmbeddingBag
     from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
+    from sparkdl.nn.layers.events import EventPooling
     from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
     from sparkdl.nn.layers.locally_connected import LocallyConnected2D
     from sparkdl.nn.layers.next_item import NextItem
@@ -149,6 +150,7 @@ __all__ = [
     "Elementwise",
     "Embedding",
     "EmbeddingBag",
+    "EventPooling",
     "Expand",
     "FeatureTokens",
     "Flatten",

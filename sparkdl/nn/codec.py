@@ -64,6 +64,7 @@ LAYERS = _register(
     "layers.elementwise:Power",
     "layers.embedding:Embedding",
     "layers.embedding_bag:EmbeddingBag",
+    "layers.events:EventPooling",
     "layers.encoders:ImageEncoder",
     "layers.encoders:TextEncoder",
     "layers.decoder:TextDecoder",

@@ -25,7 +25,7 @@ from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.large_batch import BatchRule
 from sparkdl.fitting.recipes.base import Recipe
 from sparkdl.fitting.recipes.inputs import InputRecipe
-from sparkdl.nn import Layer
+from sparkdl.nn import EventPooling, Layer
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.checkpoint.reader import Checkpoint
@@ -47,7 +47,9 @@ class TextInputs(InputRecipe):
     def specialize(self, recipe: Recipe, info: DataInfo) -> Recipe:
         assert isinstance(recipe, DefaultRecipe)
         preset = recipe.preset
-        if preset.args.get("bags", 1) != 1 and (columns := list(networks.build_input_layers_by_column(info))):
+        layers = networks.build_input_layers_by_column(info)
+        columns = [name for name, layer in layers.items() if not isinstance(layer, EventPooling)]
+        if preset.args.get("bags", 1) != 1 and columns:
             raise ConfigError(
                 f"model.bags must be 1 with n-grams, sparse vectors or a fine-tuned encoder; got {preset.args['bags']} "
                 f"with column {columns[0]!r}. Remove model.bags, or use sparkdl.tuning.fit_ensemble."

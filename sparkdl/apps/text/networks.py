@@ -10,6 +10,8 @@ from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
 from sparkdl._base.typing import Shape
 from sparkdl.data import DataInfo, Text
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn.bags import get_first_bag
@@ -93,12 +95,15 @@ def build_named_model(info: DataInfo, in_shape: Shape, outputs: int) -> nn.Layer
 
 
 def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
-    """Map the name of each sparse or fine-tuned column to the embedding bag or encoder layer that reads it."""
+    """Map the name of each sparse, fine-tuned or events column to the layer that reads it."""
     parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
     sparse = [part for part in parts if part.sparse and part.size]
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in sparse}
     tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
-    return {**bags, **{f.column.name: f.kind.build_layer() for f in tuned}}
+    features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
+    histories = (feature for feature in features if isinstance(feature, EventsFeatureEncoder))
+    poolings = {f.column.name: nn.EventPooling(**f.layer_arguments) for f in histories}
+    return {**bags, **poolings, **{f.column.name: f.kind.build_layer() for f in tuned}}
 
 
 def _build_input_branches(embedding: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
@@ -110,8 +115,9 @@ def _build_input_branches(embedding: nn.TableEmbedding, layers: dict[str, nn.Lay
         parts = tuple(group)
         if has_layer:
             for part in parts:
-                name = f"{escape_column_name(part)}_{'bag' if part.sparse else 'encoder'}"
-                yield part, nn.Node(name, part.name, layers[part.name])
+                layer = layers[part.name]
+                role = "events" if isinstance(layer, nn.EventPooling) else "bag" if part.sparse else "encoder"
+                yield part, nn.Node(f"{escape_column_name(part)}_{role}", part.name, layer)
         else:
             merged = Input(parts[0].name, tuple(Inputs(parts)))
             yield merged, nn.Node(f"table_embedding_{i}", merged.name, replace(embedding, inputs=parts))

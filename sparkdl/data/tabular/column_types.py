@@ -14,6 +14,7 @@ from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
+from sparkdl.data.tabular.kinds.events import Events, holds_events
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
@@ -29,6 +30,7 @@ KINDS: dict[str, type[Kind]] = {
     "categories": Categories,
     "words": Words,
     "sequence": Sequence,
+    "events": Events,
     "time": Time,
     "text": Text,
     "tagged_text": TaggedText,
@@ -60,6 +62,8 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     for key in ("prompt", "padding"):
         if values.get(key, "") is None:
             del values[key]
+    if isinstance(kind, Events):
+        values["matches"] = list(map(list, kind.matches))
     if pins_default_count(kind):
         values["has_min_count"] = True
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
@@ -115,6 +119,8 @@ def infer_column_kind(name: str, arrow_type: pa.DataType) -> Kind:
         return Time(("weekday", "yearday"))
     if pa.types.is_timestamp(arrow_type):
         return Time()
+    if holds_events(arrow_type):
+        return Events()
     if is_list(arrow_type):
         element = arrow_type.value_type
         if is_list(element):

@@ -9,14 +9,17 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._base.inputs import join_histories
 from sparkdl._base.typing import Array
+from sparkdl.data.shards.hashing import mix64
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.kinds.base import ColumnStats, EncodedCategories, TableColumn
+from sparkdl.data.tabular.kinds.events import Events
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text.lengths import RowLengths, count_tokens
-from sparkdl.data.text.values import SIZE, TRUNCATED, split_row_bytes_by_column
+from sparkdl.data.text.values import HASH, SIZE, TRUNCATED, split_row_bytes_by_column
 
 
 class TableStats:
@@ -25,7 +28,7 @@ class TableStats:
     Attributes:
         rows: Number of training rows with positive weight.
         moments: Moments of the numeric columns.
-        times: Row sample of each time column, in microseconds.
+        times: Row sample of each time column, in microseconds, and a sample of the events of each history column.
         sample: Row sample of the numeric columns, for quantiles.
         weights: The sample weights of the rows in `sample`, if the statistics are weighted.
         steps: Moments of each sequence column, and of each frozen encoder's outputs.
@@ -107,12 +110,19 @@ class TableStats:
     def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
         """Update the running means and variances of text and image embeddings from frozen pretrained encoders.
 
+        Also offer the events of histories to their samples.
         `payloads` holds each row's embeddings as concatenated bytes, and the structured array `x` holds their sizes.
         """
         for i, vectors in split_row_bytes_by_column(columns, x, payloads).items():
             if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:
                 matrix = np.frombuffer(b"".join(vectors), np.float32).reshape(-1, kind.get_encoder().dim)
                 self.steps.setdefault(columns[i].name, Moments(matrix.shape[1])).add(matrix)
+            elif isinstance(kind, Events):
+                events, lengths = join_histories(vectors, kind.stored_width)
+                # An event's priority follows from its history and its position there, and not from the batch.
+                seeds = (x[f"f{i}"][:, HASH] - lengths.cumsum().astype(np.uint64)).repeat(lengths)
+                priorities = mix64(seeds + np.arange(len(events), dtype=np.uint64))
+                self.times.setdefault(columns[i].name, RowSample(kind.stored_width)).add(priorities, events)
 
     def get_value_counts(self, name: str) -> pa.Table:
         """Return the (value, count) table of a categorical column, most frequent first."""
@@ -133,7 +143,7 @@ class TableStats:
                 weights = self.weights.feature_matrix[:, 0] if len(self.weights.row_hashes) else None
             else:
                 mean, std = self.steps.get(column.name, Moments(0)).mean_std()
-                sample = self.times.get(column.name, RowSample(1)).feature_matrix[:, 0]
+                sample = self.times.get(column.name, RowSample(1)).feature_matrix.reshape(-1)
             counts = self.get_value_counts(column.name) if column.kind.has_vocabulary else None
             yield ColumnStats(mean, std, sample, counts, self.truncated[column.name], weights=weights)
 
@@ -149,7 +159,7 @@ class TableStats:
         for name, moments in other.steps.items():
             self.steps.setdefault(name, Moments(moments.columns)).merge(moments)
         for name, sample in other.times.items():
-            self.times.setdefault(name, RowSample(1)).merge(sample)
+            self.times.setdefault(name, RowSample(sample.feature_matrix.shape[1])).merge(sample)
         for mine, theirs in ((self.counts, other.counts), (self.codes, other.codes)):
             for name, counts in theirs.items():
                 mine.setdefault(name, ValueCounts()).merge(counts)

@@ -16,11 +16,13 @@ from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.queries import examine_columns, list_vectors, read_vectors
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.kinds.events import Events, holds_events
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.fitting.defaults.columns import Inference
 from sparkdl.fitting.guesses import encodings
 from sparkdl.fitting.guesses.arrays import describe_lists
+from sparkdl.fitting.guesses.events import infer_events
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
 from sparkdl.nn.zoo.families import get_image_side
 
@@ -30,12 +32,24 @@ SAMPLE_BYTES = 32 << 20
 
 def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> DataSpec:
     """Return the spec of a new model with the column kinds that `inference` allows to guess."""
+    spec = _infer_event_fields(spec, source)
     sample = _sample_columns(source, spec, inference)
     if inference.infers_kinds:
         spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
     if inference.detects_text:
         spec = encodings.detect_text_and_vectors(spec, sample, _rereads(spec, inference))
     return encodings.reread_categories(spec, sample, inference) if _rereads(spec, inference) else spec
+
+
+def _infer_event_fields(spec: DataSpec, source: Source) -> DataSpec:
+    """Declare the fields of each events column. The first rows would not do, since early histories are often empty."""
+    kinds = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
+    kinds = {name: kind for name, kind in {**kinds, **spec.columns}.items() if isinstance(kind, Events)}
+    if not kinds or not (batches := source.sample_uniformly(spec.features, SAMPLE_ROWS)):
+        return spec
+    sample = pa.Table.from_batches(batches).select(spec.features)
+    inferred = {name: infer_events(name, kind, sample, spec) for name, kind in kinds.items()}
+    return replace(spec, columns={**spec.columns, **inferred})
 
 
 def _rereads(spec: DataSpec, inference: Inference) -> bool:

@@ -20,7 +20,7 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
 from sparkdl.nn._memo import memoize
 from sparkdl.nn.containers.fusion import NEW_OUTPUT_LAYERS, fuse_convolutions_with_pooling, fuse_layers
-from sparkdl.nn.containers.trimming import TrimmingChain
+from sparkdl.nn.containers.trimming import Chain, ChainPair, TrimmingChain
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, needs_gradient, zero_untouched_gradients
 from sparkdl.nn.imported import use_imported_values
@@ -238,8 +238,23 @@ class Sequential(Container):
         return FusedLayerChain(assign_layer_names(self.layers))
 
     @cached_property
-    def _chain(self) -> FusedLayerChain | TrimmingChain:
-        return self.fused_layers if self.trim == "none" else TrimmingChain(self.fused_layers, self.trim == "both")
+    def _chain(self) -> Chain:
+        if self.trim != "none":
+            return TrimmingChain(self.fused_layers, self.trim == "both")
+        named = assign_layer_names(self.layers)
+        for i, layer in enumerate(self.layers, 1):
+            if config_name_of(type(layer)) == "list_tokens" and _pools_masked_steps(self.layers[i:]):
+                return ChainPair(FusedLayerChain(named[:i]), TrimmingChain(FusedLayerChain(named[i:]), True))
+        return self.fused_layers
+
+
+def _pools_masked_steps(layers: Sequence[Any]) -> bool:
+    """Return whether built-in layers reduce a sequence to a vector that does not depend on its padding of zeros."""
+    if not layers or any(getattr(layer, "mask_value", None) != 0 or getattr(layer, "truncate", 0) for layer in layers):
+        return False
+    *inner, last = (config_name_of(type(layer)) for layer in layers)
+    is_pooled = last in ("gru", "lstm", "global_avg_pool") and not getattr(layers[-1], "return_sequences", False)
+    return is_pooled and {*inner} <= {"positional_encoding", "transformer_block"}
 
 
 @dataclass(frozen=True)

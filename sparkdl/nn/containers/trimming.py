@@ -24,6 +24,24 @@ class Chain(Protocol):
 
 
 @dataclass(frozen=True)
+class ChainPair:
+    """Runs `first` and then `second`."""
+
+    first: Chain
+    second: Chain
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
+        """Return the output, and the caches of both chains."""
+        x, first = self.first.forward(p, x, ctx)
+        y, second = self.second.forward(p, x, ctx)
+        return y, [first, second]
+
+    def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
+        """Add the gradients of both chains to `g`, in place, and return the input gradient."""
+        return self.first.backward(p, cache[0], self.second.backward(p, cache[1], dy, g, ctx._replace(dx=True)), g, ctx)
+
+
+@dataclass(frozen=True)
 class TrimmingChain:
     """Runs `chain` once for each group of rows of similar length, without the steps that are zero in the whole group.
 

@@ -60,6 +60,7 @@ CASES = {
     "categories": ({"length": 2}, [["a"], ["b", "a", "c"], ["c", "c"]]),
     "words": ({"length": 3}, ["My card", "a wrong fee, again", "why?"]),
     "sequence": ({"length": 2}, [[1.0], [2.0, 3.0, 4.0], [0.5, 0.0]]),
+    "events": ({}, [[{"n": 1.0, "c": "a"}], [{"n": 5.0, "c": "b"}, {"n": None, "c": "a"}], [{"n": 3.0, "c": None}]]),
     "time": ({}, ["2024-01-01 10:00:00", "2024-03-05 23:30:00", "2025-07-01 00:00:00"]),
     "text": ({"hash": 64, "dim": 4}, ["my card", "a wrong fee", "why?"]),
     "image": ({"encoder": str(GOLDEN / "resnet")}, make_images()[:3]),

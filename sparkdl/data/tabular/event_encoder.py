@@ -1,0 +1,165 @@
+"""The fitted encoder of an `Events` column, which turns stored histories into the input of `EventPooling`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._base.inputs import Input, join_histories, split_histories
+from sparkdl._base.typing import Array
+from sparkdl.data.shards.hashing import GOLDEN, mix64
+from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, State, TableColumn
+from sparkdl.data.tabular.vocabulary import Vocabulary
+
+if TYPE_CHECKING:
+    from sparkdl.data.tabular.kinds.events import Events
+
+MAX_VALUES = 1000  # of a field that get an embedding
+MIN_COUNT = 20  # sampled events of such a value
+SCALING_EVENTS = 2000
+MARGIN = 1.0  # in standard deviations, by which a number may exceed the training range
+MAX_DISTANCE = 1000.0  # in typical distances
+
+
+class Scaling(NamedTuple):
+    """Standardizes `asinh((x - center) / width)`, and clips the result. `has_gaps` adds a flag for missing values."""
+
+    center: float = 0.0
+    width: float = 1.0
+    mean: float = 0.0
+    std: float = 1.0
+    low: float = 0.0
+    high: float = 0.0
+    has_gaps: bool = False
+
+    @classmethod
+    def fit(cls, sample: Array, min_count: int) -> Scaling:
+        """Choose the center and the width with which the values (M,) correlate best with their ranks."""
+        x = np.sort(sample[~np.isnan(sample)])
+        has_gaps = len(x) < len(sample)
+        if len(x) < min_count or x[0] == x[-1]:
+            return cls(has_gaps=has_gaps)
+        x = x[np.linspace(0, len(x) - 1, min(len(x), SCALING_EVENTS)).round().astype(int)]
+        ranks = np.searchsorted(x, x) + np.searchsorted(x, x, "right")
+        candidates = []
+        for center in (np.median(x), x[0], np.clip(0, x[0], x[-1])):
+            for width in np.quantile(np.abs(x[x != center] - center), (0.02, 0.2, 0.5, 0.9)):
+                y = np.arcsinh((x - center) / width)
+                low, high = (y[[0, -1]] - y.mean()) / y.std() + (-MARGIN, MARGIN)
+                fitted = map(float, (center, width, y.mean(), y.std(), low, high))
+                candidates.append((np.corrcoef(y, ranks)[0, 1].round(3), cls(*fitted, has_gaps)))  # type: ignore
+        return max(candidates)[1]
+
+    def apply(self, x: Array) -> list[Array]:
+        """Return the scaled values (M,) with 0 for missing ones, and their flags if there are any."""
+        with np.errstate(over="ignore"):
+            z = ((np.arcsinh((x - self.center) / self.width) - self.mean) / self.std).clip(self.low, self.high)
+        is_missing = np.isnan(x)
+        z[is_missing] = 0
+        return [z, is_missing] if self.has_gaps else [z]
+
+
+@dataclass(frozen=True, eq=False)
+class EventsFeatureEncoder(Feature):
+    """Encodes each history as the bytes of a float32 matrix, whose rows are [distances, numbers, category indices].
+
+    A distance says how far an event is from its row: by its age, or in a matched field.
+
+    Attributes:
+        scalings: Those of the stored ages, numbers and matches.
+        units: The typical size of each distance.
+        vocabularies: The frequent codes of each category field. Their indices share one embedding table.
+    """
+
+    scalings: tuple[Scaling, ...]
+    units: tuple[float, ...]
+    vocabularies: tuple[Vocabulary, ...]
+
+    @classmethod
+    def fit(cls, column: TableColumn, stats: ColumnStats) -> EventsFeatureEncoder:
+        """Fit the encoder on a sample of stored events."""
+        kind = cast("Events", column.kind)
+        distances, numbers, codes = _split_fields(kind, stats.sample.reshape(-1, kind.stored_width))
+        vocabularies = []
+        for values in codes:
+            distinct, counts = np.unique(values[~np.isnan(values)].astype(np.int64), return_counts=True)
+            order = np.argsort(-counts, kind="stable")
+            table = pa.table({"value": distinct[order], "count": counts[order]})
+            vocabularies.append(Vocabulary.fit(table, max(MIN_COUNT, stats.min_stored_rows), MAX_VALUES))
+        scalings = tuple(Scaling.fit(x, stats.min_stored_rows) for x in numbers)
+        units = tuple(float(np.median(x[x > 0])) if (x > 0).any() else 1.0 for x in distances)
+        return cls(column, scalings, units, tuple(vocabularies))
+
+    @classmethod
+    def restore(cls, column: TableColumn, state: State) -> EventsFeatureEncoder:
+        """Rebuild the encoder from the output of `export_fitted_state`."""
+        scalings = tuple(Scaling(**each) for each in state["scalings"])
+        return cls(column, scalings, tuple(state["units"]), tuple(map(Vocabulary.from_json, state["vocabularies"])))
+
+    def export_fitted_state(self) -> dict[str, Any]:
+        return {
+            "scalings": [each._asdict() for each in self.scalings],
+            "units": list(self.units),
+            "vocabularies": [each.to_json() for each in self.vocabularies],
+        }
+
+    @property
+    def input_spec(self) -> Input:
+        return Input(self.column.name, (1,), sparse=True)
+
+    @property
+    def layer_arguments(self) -> dict[str, Any]:
+        """The arguments of the `EventPooling` layer that reads the encoded histories."""
+        return {
+            "numbers": sum(1 + each.has_gaps for each in self.scalings),
+            "categories": len(self.vocabularies),
+            "size": sum(each.size for each in self.vocabularies),
+            "has_age": bool(self._kind.age_fields),
+            "matches": len(self._kind.matches),
+        }
+
+    def encode(self, stored: Array) -> Array:
+        x, lengths = join_histories(stored, self._kind.stored_width)
+        distances, numbers, codes = _split_fields(self._kind, x)
+        # An unknown distance counts as far.
+        columns = [np.fmin(each / unit, MAX_DISTANCE) for each, unit in zip(distances, self.units, strict=True)]
+        for values, scaling in zip(numbers, self.scalings, strict=True):
+            columns += scaling.apply(values)
+        start = 0
+        for values, vocabulary in zip(codes, self.vocabularies, strict=True):
+            is_missing = np.isnan(values)
+            hashes = mix64(np.where(is_missing, 0, values).astype(np.uint64) ^ GOLDEN)
+            columns.append(start + vocabulary.encode(np.where(is_missing, np.uint64(0), hashes)))
+            start += vocabulary.size
+        return np.array(split_histories(np.stack(columns, axis=1, dtype=np.float32), lengths), object)[:, None]
+
+    def describe(self) -> str:
+        kind = self._kind
+        matches = "".join(f", {field} compared with column {column!r}" for field, column in kind.matches)
+        return f"up to {kind.length} latest events with the fields {', '.join(kind.fields)}{matches}"
+
+    def choose_baseline(self) -> object:
+        return []
+
+    def describe_onnx_input(self) -> dict[str, Any]:
+        raise NotImplementedError('the kind "events" has no ONNX equivalent. Serve the model through MLflow.')
+
+    @property
+    def _kind(self) -> Events:
+        return cast("Events", self.column.kind)
+
+
+def _split_fields(kind: Events, x: Array) -> tuple[list[Array], list[Array], list[Array]]:
+    """Return the distances, the numbers and the category codes (M,) of stored events x (M, stored_width)."""
+    columns = list(np.ascontiguousarray(x.T))
+    first_match = len(kind.age_fields) + len(kind.numbers)
+    first_code = first_match + len(kind.matches)
+    matches = [
+        (differences != 0).astype(x.dtype) if field in kind.categories else differences
+        for (field, _), differences in zip(kind.matches, columns[first_match:], strict=False)
+    ]
+    ages = columns[:1] if kind.age_fields else []
+    return [np.abs(each) for each in (*ages, *matches)], [*columns[:first_match], *matches], columns[first_code:]

@@ -1,0 +1,248 @@
+"""The column kind of event histories: lists of structs, such as a customer's orders.
+
+A history is stored as a float32 matrix with one row per event, oldest first. Its columns are the ages in days, the
+numbers, the distances to the row's own values, and 24-bit hashes of the categories. NaN is a missing value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import cache
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from typing_extensions import Self
+
+from sparkdl._base.fields import COUNT
+from sparkdl._base.inputs import split_histories
+from sparkdl._base.typing import Array
+from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_number
+from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
+from sparkdl.data.io.quantities import count_time_units, is_time_span
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
+from sparkdl.data.tabular.kinds import base
+from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
+from sparkdl.data.tabular.kinds.categories import Category
+from sparkdl.data.tabular.kinds.numeric import Number
+from sparkdl.data.tabular.kinds.times import DAY, NO_TIME, Time
+from sparkdl.data.tabular.vocabulary import hash_categories
+from sparkdl.data.text.values import Payloads, VariableLengthKind
+from sparkdl.errors import ConfigError, InvalidValueError
+
+CODE_SHIFT = np.uint64(40)  # leaves the 24 bits of a hash that float32 holds exactly
+MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds
+LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
+MIN_EVENTS = 20  # fewer may all lack a field by chance
+
+Reader = Callable[[str, pa.Array, Markers, InvalidRowCollector], Array]
+
+
+@dataclass(frozen=True)
+class Events(VariableLengthKind):
+    """A history of events: a list of structs whose fields are numbers, Booleans, categories or times.
+
+    Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
+    With neither, the lists must be oldest first. If no field is listed, `fit` infers the fields and the matches.
+
+    Args:
+        time: A time column among the features, at which the row is predicted. Events that are not known to be earlier
+            are left out with a warning, and later values of other time fields are missing.
+        length: Number of latest events to keep.
+        numbers: The fields that hold numbers, Booleans or durations.
+        categories: The fields that hold strings or integer codes.
+        times: The fields that hold times, also as ISO 8601 strings or Unix times. Each becomes an age at `time`, or
+            else at the latest event.
+        age: A numeric field with the time since the event, as `attach_events` adds. Events with a negative age are left
+            out with a warning.
+        matches: Pairs of a field and a feature column of the same meaning. The network sees whether an event has the
+            row's category, or how far its number is from the row's.
+    """
+
+    time: str = ""
+    length: int = field(default=256, metadata=COUNT)
+    numbers: tuple[str, ...] = field(default=(), kw_only=True)
+    categories: tuple[str, ...] = field(default=(), kw_only=True)
+    times: tuple[str, ...] = field(default=(), kw_only=True)
+    age: str = field(default="", kw_only=True)
+    matches: tuple[tuple[str, str], ...] = field(default=(), kw_only=True)
+
+    noun = "list of events"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name in ("numbers", "categories", "times"):
+            if not _are_names(given := getattr(self, name)):
+                raise InvalidValueError(f"Events({name}={given!r}): {name} must be a list of field names.")
+            object.__setattr__(self, name, tuple(given))
+        known = (*self.numbers, *self.categories) if self.fields else None
+        for pair in self.matches:
+            if not _are_names(pair) or len(pair) != 2 or (known is not None and pair[0] not in known):
+                raise InvalidValueError(
+                    f"Events(matches={self.matches!r}): each match must be a pair [field, column], whose field is "
+                    "among the numbers or the categories."
+                )
+        object.__setattr__(self, "matches", tuple(map(tuple, self.matches)))
+
+    @property
+    def list_length(self) -> None:
+        return None
+
+    @property
+    def fields(self) -> tuple[str, ...]:
+        """The names of all fields that are read."""
+        return (*self.age_fields, *self.numbers, *self.categories)
+
+    @property
+    def age_fields(self) -> tuple[str, ...]:
+        """The fields that are stored as ages. The first one orders the events."""
+        return (self.age, *self.times) if self.age else self.times
+
+    @property
+    def stored_width(self) -> int:
+        """The number of values that are stored per event."""
+        return len(self.fields) + len(self.matches)
+
+    @property
+    def row_columns(self) -> tuple[str, ...]:
+        """The other columns of a row that are needed to read its events."""
+        return tuple(dict.fromkeys(name for name in (self.time, *(column for _, column in self.matches)) if name))
+
+    def inherit(self, trained: Self) -> Self:
+        return self if self.fields else replace(trained, time=self.time or trained.time)
+
+    def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
+        element = get_logical_type(arrow_type.value_type) if is_list(arrow_type) else None
+        if element is None or not (pa.types.is_struct(element) or pa.types.is_null(element)):
+            raise base.build_type_error(name, arrow_type, "lists of structs")
+        if not self.fields:
+            raise ConfigError(f"The events in column {name!r} need fields. List them in data.columns.")
+        return "number"
+
+    def _select_values(self, rows: pa.RecordBatch, name: str) -> pa.Array:
+        names = [name, *self.row_columns]
+        return pa.StructArray.from_arrays([decode_arrow_encodings(rows.column(each)) for each in names], names)
+
+    def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
+        events, row = flatten_events(values.field(name))
+        absent = [each for each in self.fields if each not in events]
+        if absent and len(row) >= MIN_EVENTS:
+            problems.truncated[f"the events in column {name!r} lack the field {absent[0]!r}"] += len(values)
+
+        @cache
+        def read(key: str, reader: Reader) -> Array:
+            found = InvalidRowCollector(len(row))
+            x = reader(f"{name}.{key}", events.get(key, pa.nulls(len(row))), missing, found)
+            for (title, reason), problem in found.found.items():
+                problems.add(title, reason, np.unique(row[found.bad]), problem.text)
+            return x
+
+        ages = [read(key, read_days) for key in self.times]
+        now = read_days(self.time, values.field(self.time), missing, problems) if self.time else None
+        if now is None and ages:
+            now = np.full(len(values), np.nan)
+            np.fmax.at(now, row, ages[0])
+        ages = [] if now is None else [now[row] - days for days in ages]
+        is_late = ~(ages[0] > 0) if self.time and ages else np.zeros(len(row), bool)
+        if self.time:
+            ages = [np.where(days > 0, days, np.nan) for days in ages]
+        if self.age:
+            ages.insert(0, read(self.age, read_numbers))
+            is_late |= ages[0] < 0
+        if is_late.any():
+            notice = f"column {name!r} has events that are not known to precede the row's time. They are left out."
+            problems.truncated[notice] += len(np.unique(row[is_late]))
+        columns = [*ages, *(read(key, read_numbers) for key in self.numbers)]
+        for key, other in self.matches:
+            reader = read_codes if key in self.categories else read_numbers
+            # The column reports its own invalid values.
+            own = reader(other, values.field(other), missing, InvalidRowCollector(len(values)))
+            columns.append(read(key, reader) - own[row])
+        columns += [read(key, read_codes) for key in self.categories]
+        kept = np.flatnonzero(~is_late)
+        kept = _sort_events(kept, row, ages[0]) if ages else kept
+        lengths = np.bincount(row[kept], minlength=len(values))
+        problems.count_truncated(name, lengths, self.length, "last", "its length in data.columns")
+        kept = kept[lengths.cumsum().repeat(lengths) - np.arange(len(kept)) <= self.length]
+        x = np.stack([column[kept].clip(-LARGEST, LARGEST) for column in columns], axis=1, dtype=np.float32)
+        x[np.isnan(x)] = np.nan  # equal rows need equal bytes
+        cells = split_histories(x, np.minimum(lengths, self.length))
+        return Payloads(cells, cells)
+
+    def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return EventsFeatureEncoder.fit(column, stats)
+
+    def restore(self, column: TableColumn, state: base.State) -> Feature:
+        return EventsFeatureEncoder.restore(column, state)
+
+
+def holds_events(arrow_type: pa.DataType) -> bool:
+    """Return whether a column holds lists of structs that are no chat messages."""
+    if not (is_list(arrow_type) and pa.types.is_struct(arrow_type.value_type)):
+        return False
+    names = {each.name for each in arrow_type.value_type if not is_number(each.type)}
+    return names.isdisjoint(ROLE_KEYS) or names.isdisjoint(CONTENT_KEYS)
+
+
+def flatten_events(lists: pa.Array) -> tuple[dict[str, pa.Array], Array]:
+    """Return the fields (M,) of all events that are not null, by dotted name, and the row (M,) of each event."""
+    events = lists.flatten()
+    row = np.repeat(np.arange(len(lists)), measure_lists(lists))
+    if events.null_count:
+        row = row[events.is_valid().to_numpy(zero_copy_only=False)]
+        events = events.drop_null()
+    return _flatten_fields(events), row
+
+
+def _flatten_fields(structs: pa.Array) -> dict[str, pa.Array]:
+    fields = {}
+    for each, values in zip(structs.type, structs.flatten(), strict=True) if pa.types.is_struct(structs.type) else ():
+        if pa.types.is_struct(each.type):
+            fields |= {f"{each.name}.{name}": inner for name, inner in _flatten_fields(values).items()}
+        else:
+            fields[each.name] = decode_arrow_encodings(values)
+    return fields
+
+
+def read_numbers(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+    """Convert numbers, Booleans or durations to float64 (M,). Durations count days."""
+    if is_time_span(values.type):
+        values = pc.divide(count_time_units(values, "h"), 24.0)
+    return base.read_floats(Number().resolve_column(name, values.type), values, missing, problems)
+
+
+def read_codes(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+    """Hash categories to float64 codes (M,). An integer has the code of its spelling."""
+    kind = Category()
+    column = kind.resolve_column(name, values.type)
+    if column.source == "nothing":
+        return np.full(len(values), np.nan)
+    distinct, which = kind.read(column, values, missing, problems)
+    return np.append(hash_categories(distinct.cast(pa.string())) >> CODE_SHIFT, np.nan).take(which)
+
+
+def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+    """Convert times to float64 days (M,) since 1970. Times without a zone count as UTC."""
+    if is_number(values.type) or pa.types.is_null(values.type):
+        seconds = read_numbers(name, values, missing, problems)
+        for _ in range(3):
+            seconds = np.where(np.abs(seconds) > MAX_EPOCH_SECONDS, seconds / 1000, seconds)
+        return seconds * 1e6 / DAY
+    kind = Time(zone="UTC")
+    times = kind.read(kind.resolve_column(name, values.type), values, missing, problems)
+    return np.where(times == NO_TIME, np.nan, times / DAY)
+
+
+def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
+    """Order the events `kept` by row and falling age. Those without an age come first, and ties keep their order."""
+    row = row[kept]
+    times = np.nan_to_num(-ages[kept], nan=-np.inf)
+    is_sorted = ((times[1:] >= times[:-1]) | (row[1:] != row[:-1])).all()
+    return kept if is_sorted else kept[np.lexsort((times, row))]
+
+
+def _are_names(value: object) -> bool:
+    return isinstance(value, list | tuple) and all(isinstance(name, str) for name in value)

@@ -1,0 +1,154 @@
+"""Columns of event histories, from the guess of their fields to predictions."""
+
+import json
+import logging
+from datetime import datetime, timedelta
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.data import Events
+from sparkdl.errors import ConfigError, DataError
+
+START = datetime(2024, 1, 1)
+SHOPS = ["north", "south", "east", "west"]
+TIMED = {"columns": {"orders": {"kind": "events", "time": "now"}}}
+
+
+def draw_rows(count, seed=0, start=START):
+    """The label says whether the latest order in the row's shop was returned."""
+    rng = np.random.default_rng(seed)
+    rows = []
+    for _ in range(count):
+        now = start + timedelta(days=rng.uniform(0, 300))
+        shop = str(rng.choice(SHOPS))
+        ages = np.sort(rng.uniform(1, 60, rng.integers(0, 7)))[::-1]
+        orders = [
+            {
+                "at": now - timedelta(days=age),
+                "store": str(rng.choice(SHOPS)),
+                "amount": None if rng.random() < 0.1 else rng.lognormal(),
+                "returned": bool(rng.random() < 0.5),
+            }
+            for age in ages
+        ]
+        own = [order["returned"] for order in orders if order["store"] == shop]
+        rows.append({"now": now, "shop": shop, "orders": orders, "y": bool(own and own[-1])})
+    return rows
+
+
+def fit(rows, *arguments, **options):
+    data = pd.DataFrame(rows) if isinstance(rows, list) else rows
+    options = {"workers": 1, "epochs": 1, "callbacks": [sparkdl.Progress(quiet=True)], **options}
+    return sparkdl.fit(data, *arguments, label="y", **options)
+
+
+def get_kind(model, name="orders"):
+    return model.data.preprocess.column_kinds[name]
+
+
+@pytest.fixture(scope="module")
+def model():
+    return fit(draw_rows(1500), spec=TIMED, epochs=12)
+
+
+@pytest.fixture(scope="module")
+def row():
+    return next(row for row in draw_rows(50, seed=1) if len(row["orders"]) > 4)
+
+
+def test_the_default_model_finds_the_latest_event_in_the_rows_category(model):
+    expected = Events("now", numbers=("amount", "returned"), categories=("store",), times=("at",))
+    assert get_kind(model) == sparkdl.data.Events(**{**vars(expected), "matches": [["store", "shop"]]})
+    assert model.evaluate(pd.DataFrame(draw_rows(300, seed=1)))["accuracy"] > 0.95
+
+
+def test_frames_dicts_and_saved_models_agree(model, tmp_path):
+    rows = draw_rows(20, seed=2)
+    rows[0]["orders"] = None
+    expected = model.predict(pd.DataFrame(rows))
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    np.testing.assert_allclose(loaded.predict(pa.Table.from_pylist(rows)), expected, atol=1e-5)
+    np.testing.assert_allclose(np.vstack([loaded.predict(row) for row in rows]), expected, atol=1e-5)
+    as_json = json.loads(json.dumps(rows, default=datetime.isoformat))
+    np.testing.assert_allclose(loaded.predict(as_json), expected, atol=1e-5)
+
+
+def test_the_order_of_timed_events_and_null_events_do_not_matter(model, row):
+    shuffled = {**row, "orders": [None, *row["orders"][::-1]]}
+    np.testing.assert_allclose(model.predict(shuffled), model.predict(row), atol=1e-6)
+
+
+@pytest.mark.parametrize("delay", [timedelta(0), timedelta(days=3), None])
+def test_an_event_that_is_not_before_the_row_is_left_out_with_a_warning(model, row, delay, caplog):
+    late = {"at": None if delay is None else row["now"] + delay, "store": row["shop"], "returned": not row["y"]}
+    with caplog.at_level(logging.WARNING):
+        predicted = model.predict({**row, "orders": [*row["orders"], late]})
+    np.testing.assert_allclose(predicted, model.predict(row), atol=1e-6)
+    assert "not known to precede the row's time" in caplog.text
+
+
+def test_a_long_history_keeps_its_latest_events(row):
+    model = fit(draw_rows(100), spec={"columns": {"orders": Events(length=3)}})
+    whole, latest, first = (model.predict({**row, "orders": row["orders"][at]}) for at in np.s_[:, -3:, :3])
+    np.testing.assert_allclose(whole, latest, atol=1e-6)
+    assert not np.allclose(whole, first, atol=1e-6)
+
+
+def test_attached_ages_order_the_events_and_absolute_times_add_no_trend(row):
+    def attach(row, shift=timedelta(0)):
+        orders = [
+            {**o, "age": (row["now"] - o["at"]) / timedelta(days=1), "at": o["at"] + shift} for o in row["orders"]
+        ]
+        return {"orders": orders, "y": row["y"]}
+
+    model = fit(list(map(attach, draw_rows(100))))
+    assert (get_kind(model).age, get_kind(model).times) == ("age", ("at",))
+    np.testing.assert_allclose(model.predict(attach(row, timedelta(days=4000))), model.predict(attach(row)), atol=1e-5)
+
+
+def test_fields_are_inferred_from_json_lines_with_several_histories(tmp_path):
+    rng = np.random.default_rng(0)
+    with (tmp_path / "rows.jsonl").open("w") as file:
+        for i in range(60):
+            clicks = [
+                {"ts": 1_700_000_000_000 + i + k, "page_id": k, "age": int(rng.integers(90))} for k in range(i % 4)
+            ]
+            transfers = [{"from": "a", "value": 1.5, "card": {"valid": True}, "day": f"2024-01-{1 + i % 9:02}"}]
+            print(json.dumps({"clicks": clicks, "transfers": transfers, "x": i % 7, "y": i % 2 == 0}), file=file)
+    model = fit(str(tmp_path / "rows.jsonl"))
+    assert get_kind(model, "clicks") == Events(numbers=("age",), categories=("page_id",), times=("ts",))
+    assert get_kind(model, "transfers") == Events(numbers=("card.valid", "value"), categories=("from",), times=("day",))
+
+
+def test_chats_are_no_events():
+    rows = [{"chat": [{"role": "user", "content": "hi"}], "x": i % 3, "y": i % 2 == 0} for i in range(40)]
+    with pytest.raises(DataError, match=r"'chat'.*cannot be a feature"):
+        fit(rows)
+
+
+@pytest.mark.parametrize(
+    ("kind", "message"),
+    [
+        (Events("then"), "need column 'then'"),
+        (Events(numbers=["amont"]), "got 'amont'"),
+        (Events("now", numbers=["amount"]), "need a time field"),
+    ],
+)
+def test_wrong_settings_are_refused(kind, message):
+    with pytest.raises(ConfigError, match=message):
+        fit(draw_rows(30), spec={"columns": {"orders": kind}})
+
+
+def test_an_unreadable_field_is_named(model, row):
+    with pytest.raises(DataError, match=r"orders\.amount"):
+        model.predict({**row, "orders": [{**row["orders"][0], "amount": "much"}]})
+
+
+def test_onnx_export_is_refused_by_name(model, tmp_path):
+    with pytest.raises(ValueError, match='orders cannot be exported: the kind "events"'):
+        model.save_onnx(tmp_path / "model.onnx")
