@@ -71,7 +71,7 @@ FOLDER_FORMAT = "folder of examples"  # one file per row
 BATCH_ROWS = 10_000
 IMAGE_BATCH_ROWS = 256  # paths, which grow when they are decoded
 BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images
-KEPT_BYTES = 32 << 20  # text files whose parsed rows fit in this are parsed only once
+KEPT_BYTES = 16 << 20  # text files whose parsed rows fit in this are parsed only once
 READ_BYTES = 64 << 10  # read buffer per column; without one, PyArrow loads whole row groups
 REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
 # Options of Spark's parsers that matter only if a file contains their value.
