@@ -46,7 +46,9 @@ def pad2d_grad(dy: Array, size: Pair, pads: Pads, mode: str = "zeros") -> Array:
     """Compute the input gradient (N, *size, C) of `pad2d` by summing dy over the copies of each pixel."""
     if mode == "zeros":
         return crop2d(dy, pads)
-    return _backprop_axis_padding(_backprop_axis_padding(dy, 1, size[0], pads[0], mode), 2, size[1], pads[1], mode)
+    for axis, (n, widths) in enumerate(zip(size, pads, strict=True), 1):
+        dy = sum_padded_copies(dy, axis, widths, compute_padding_indices(n, widths, mode))
+    return dy
 
 
 def crop2d(x: Array, pads: Pads) -> Array:
@@ -55,9 +57,11 @@ def crop2d(x: Array, pads: Pads) -> Array:
     return x[:, top : x.shape[1] - bottom, left : x.shape[2] - right]
 
 
-def _backprop_axis_padding(dy: Array, axis: int, size: int, pads: Pair, mode: str) -> Array:
-    at, dy = compute_padding_indices(size, pads, mode), np.moveaxis(dy, axis, 0)
-    dx = dy[pads[0] : pads[0] + size].copy()
-    for margin in (*range(pads[0]), *range(pads[0] + size, len(at))):  # a loop, because the indices can repeat
+def sum_padded_copies(dy: Array, axis: int, pads: Pair, at: Array) -> Array:
+    """Compute the input gradient of padding one axis. `at` holds the input index that each padded position copies."""
+    dy = np.moveaxis(dy, axis, 0)
+    end = len(at) - pads[1]
+    dx = dy[pads[0] : end].copy(order="K")
+    for margin in (*range(pads[0]), *range(end, len(at))):  # a loop, because the indices can repeat
         dx[at[margin]] += dy[margin]
     return np.moveaxis(dx, 0, axis)

@@ -22,6 +22,7 @@ from sparkdl.nn._autodiff.traced import (
     record_jointly,
     stop_gradient,
 )
+from sparkdl.ops.pad import sum_padded_copies
 
 RESHAPES = (np.reshape, np.ravel, np.expand_dims, np.squeeze, np.atleast_1d, np.atleast_2d)
 GATHERS = (
@@ -67,12 +68,19 @@ def _roll(x: Any, shift: Any, axis: Any = None) -> Any:
     return record(np.roll(x.value, shift, axis), (x, lambda dy: np.roll(dy, np.negative(shift), axis)))
 
 
-def _pad(x: Any, pad_width: Any, mode: str = "constant", **kwargs: Any) -> Any:
+def _pad(x: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Any:
+    widths = np.broadcast_to(pad_width, (x.ndim, 2))
+    shape = x.shape
+
+    def sum_copies(dy: Array) -> Array:
+        for axis in np.flatnonzero(widths.any(1)).tolist():
+            dy = sum_padded_copies(dy, axis, widths[axis], np.pad(np.arange(shape[axis]), widths[axis], mode))
+        return dy
+
     if mode in COPYING_PAD_MODES and not kwargs:
-        return _gather(np.pad, x, pad_width, mode)
+        return record(np.pad(x.value, pad_width, mode), (x, sum_copies))
     if mode != "constant":
         raise InvalidTypeError(f"Automatic differentiation does not support np.pad with mode {mode!r}. {REMEDY}")
-    widths = np.broadcast_to(pad_width, (x.ndim, 2))
     inside = tuple(slice(before, before + n) for (before, _), n in zip(widths, x.shape, strict=True))
     return record(np.pad(x.value, pad_width, **kwargs), (x, lambda dy: dy[inside]))
 

@@ -222,38 +222,48 @@ def _gelu(x: Any, approximate: str, *, run: Run) -> Any:
 
 
 @register()
-def _leaky_relu(x: Any, negative_slope: float) -> Any:
-    value = stop_gradient(x)
-    slope = np.where(value > 0, value.dtype.type(1), value.dtype.type(negative_slope))
-    return x * slope
+def _leaky_relu(x: Any, negative_slope: float, *, run: Run) -> Any:
+    if negative_slope < 0:
+        return _prelu(x, np.array([negative_slope], x.dtype), run=run)
+    return _activate(activation.LeakyReLU(negative_slope), x, run)
 
 
 @register()
-def _prelu(x: Any, weight: Any) -> Any:
+def _prelu(x: Any, weight: Any, *, run: Run) -> Any:
     slopes = weight.reshape(-1, *[1] * (x.ndim - 2)) if x.ndim else weight.reshape(())
-    return x * np.where(x > 0, 1, slopes)
+    value = stop_gradient(x)
+    negative = record(np.minimum(value, 0), (x, lambda dy: dy * (value <= 0)))
+    return _add_into(slopes * negative, OPERATORS["relu"](x, run=run))
 
 
 @register()
-def _elu(x: Any, alpha: float, scale: float, input_scale: float) -> Any:
-    is_positive = x > 0
-    y = np.where(is_positive, x, alpha * np.expm1(np.where(is_positive, 0, x) * input_scale))
-    return y if scale == 1 else scale * y
+def _elu(x: Any, alpha: float, scale: float, input_scale: float, *, run: Run) -> Any:
+    if alpha < 0 or input_scale <= 0:
+        return scale * np.where(x > 0, x, alpha * np.expm1(np.where(x > 0, 0, x) * input_scale))
+    y = _activate(activation.ELU(alpha * input_scale), _scale(x, input_scale), run)
+    return _scale(y, scale / input_scale)
+
+
+def _scale(x: Any, factor: float) -> Any:
+    return x if factor == 1 else x * factor
 
 
 @register()
-def _celu(x: Any, alpha: float) -> Any:
-    return _elu(x, alpha, 1, 1 / alpha)
+def _celu(x: Any, alpha: float, *, run: Run) -> Any:
+    return _elu(x, alpha, 1, 1 / alpha, run=run)
 
 
 @register()
-def _selu(x: Any) -> Any:
-    return _elu(x, SELU_ALPHA, SELU_SCALE, 1)
+def _selu(x: Any, *, run: Run) -> Any:
+    return _elu(x, SELU_ALPHA, SELU_SCALE, 1, run=run)
 
 
 @register()
-def _softplus(x: Any, beta: float, threshold: float) -> Any:
-    return np.where(x * beta > threshold, x, np.logaddexp(x * beta, 0) / beta)
+def _softplus(x: Any, beta: float, threshold: float, *, run: Run) -> Any:
+    scaled = _scale(x, beta)
+    y = _scale(_activate(activation.Softplus(), scaled, run), 1 / beta)
+    is_linear = scaled > threshold
+    return np.where(is_linear, x, y) if is_linear.any() else y
 
 
 @register()

@@ -9,11 +9,13 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.nn._autodiff.traced import record, stop_gradient
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.nn.operators.registry import OPERATORS, Run, apply_channels_last, expand_option
+from sparkdl.ops.resample import resample_separable
 
 MAX_POOLS: dict[int, Any] = {1: MaxPool1D, 2: MaxPool2D, 3: MaxPool3D}
 AVERAGE_POOLS: dict[int, Any] = {1: AvgPool1D, 2: AvgPool2D, 3: AvgPool3D}
@@ -58,21 +60,32 @@ def _list_adaptive_windows(size: int, out: int) -> list[slice]:
     return [slice(i * size // out, -(-(i + 1) * size // out)) for i in range(out)]
 
 
-def _resample_axis(x: Any, axis: int, matrix: Array) -> Any:
-    """Multiply one axis of x by a matrix (new length, old length)."""
-    return np.moveaxis(np.moveaxis(x, axis, -1) @ matrix.T.astype(x.dtype), -1, axis)
+def _resample(x: Any, matrices: Sequence[Array]) -> Any:
+    """Multiply each of the last axes of x by its matrix (new length, old length)."""
+    matrices = [matrix.astype(x.dtype) for matrix in matrices]
+    if x.ndim == 4 and len(matrices) == 2 and x.size:
+        rows, cols = matrices
+        y = _resample_images(stop_gradient(x), rows, cols)
+        return record(y, (x, lambda dy: _resample_images(dy, rows.T, cols.T)))
+    for axis, matrix in enumerate(matrices, -len(matrices)):
+        if not np.array_equal(matrix, np.eye(len(matrix))):
+            x = np.moveaxis(np.moveaxis(x, axis, -1) @ matrix.T, -1, axis)
+    return x
+
+
+def _resample_images(x: Array, rows: Array, cols: Array) -> Array:
+    return resample_separable(x.transpose(0, 2, 3, 1), rows, cols).transpose(0, 3, 1, 2)
 
 
 def _adaptive_average_pool(x: Any, output_size: Sequence[int]) -> Any:
     if x.ndim == 4 and tuple(output_size) == (1, 1):
         return OPERATORS["mean"](x, (2, 3), True)
-    for axis, out in enumerate(output_size, -len(output_size)):
-        if out != x.shape[axis]:
-            matrix = np.zeros((out, x.shape[axis]))
-            for row, window in zip(matrix, _list_adaptive_windows(x.shape[axis], out), strict=True):
-                row[window] = 1 / len(row[window])
-            x = _resample_axis(x, axis, matrix)
-    return x
+    sizes = x.shape[-len(output_size) :]
+    matrices = [np.zeros(shape) for shape in zip(output_size, sizes, strict=True)]
+    for matrix in matrices:
+        for row, window in zip(matrix, _list_adaptive_windows(*matrix.T.shape), strict=True):
+            row[window] = 1 / len(row[window])
+    return x if sizes == tuple(output_size) else _resample(x, matrices)
 
 
 def _adaptive_max_pool(x: Any, output_size: Sequence[int]) -> Any:
@@ -106,12 +119,13 @@ def _build_interpolation(mode: str, size: int, out: int, factor: float | None, a
 def _interpolate(
     mode: str, x: Any, output_size: Sequence[int] | None, align_corners: bool | None, scale_factors: Any
 ) -> Any:
+    matrices = []
     for i, size in enumerate(x.shape[2:]):
         factor = scale_factors and scale_factors[i]
         out = output_size[i] if output_size else int(size * factor)
-        if out != size or mode == "cubic":
-            x = _resample_axis(x, i + 2, _build_interpolation(mode, size, out, factor, bool(align_corners)))
-    return x
+        is_kept = out == size and mode != "cubic"
+        matrices.append(np.eye(size) if is_kept else _build_interpolation(mode, size, out, factor, bool(align_corners)))
+    return _resample(x, matrices)
 
 
 for _axes in (1, 2, 3):

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.operators.registry import OPERATORS, register
+from sparkdl.nn._autodiff.traced import invert_permutation
+from sparkdl.nn.operators.registry import OPERATORS, find_memory_order, register
 
 PAD_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 # Python arithmetic on the lengths of axes.
@@ -154,6 +155,6 @@ def _pad(x: Any, pad: Sequence[int], mode: str | None, value: float | None) -> A
     if min(pad) < 0:
         x = x[tuple(slice(max(-before, 0), min(after, 0) or None) for before, after in widths)]
         widths = [(max(before, 0), max(after, 0)) for before, after in widths]
-    if mode in PAD_MODES:
-        return np.pad(x, widths, PAD_MODES[mode])  # type: ignore[call-overload]
-    return np.pad(x, widths, constant_values=value or 0)
+    order = find_memory_order(x)  # np.pad would put the channels of channels-last memory first
+    options: Any = {"mode": PAD_MODES[mode]} if mode in PAD_MODES else {"constant_values": value or 0}
+    return np.pad(x.transpose(order), [widths[axis] for axis in order], **options).transpose(invert_permutation(order))

@@ -104,6 +104,7 @@ GROUPS = {
         *(nn.SiLU(), nn.Mish(), nn.Softplus(2), nn.Hardtanh(), nn.Hardswish(), nn.Hardsigmoid(), nn.LogSigmoid()),
         *(nn.PReLU(4), nn.PReLU(), nn.GLU(), nn.Softsign(), nn.Tanhshrink(), nn.Softshrink(), nn.Threshold(0.1, 2)),
         *(nn.Softmax(1), nn.LogSoftmax(-1), nn.Softmin(2), nn.Hardshrink()),
+        *(nn.LeakyReLU(-0.5), nn.ELU(-1.0), nn.CELU(-2.0), nn.Softplus(3, 1), nn.Softplus(-1)),
     ]),
     "reductions": (SEQUENCE, lambda: [
         lambda x, w: (x.sum((1, 2)), x.mean(1, True), x.amax(1), x.max(2), x.min(1, True), x.prod(1), x.argmax(1)),
