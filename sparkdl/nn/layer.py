@@ -325,8 +325,8 @@ class Layer(ABC):
         """
         return 0
 
-    def list_offset_lookups(self) -> Mapping[str, tuple[Sequence[int], Sequence[int]]]:
-        """Map each embedding table that may be read at an offset to its input positions and their offsets.
+    def list_computed_lookups(self) -> Mapping[str, Sequence[int]]:
+        """Map each embedding table whose indices an `OperatorGraph` computes from its input to the input positions.
 
         :meta private:
         """

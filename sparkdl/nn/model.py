@@ -150,6 +150,27 @@ class Model:
         vars(model)["_flushes_subnormals"] = self._flushes_subnormals
         return model
 
+    def compute_embedding_indices(self, x: Array) -> Array:
+        """Apply the arithmetic, such as hashing, by which an imported network turns columns of x into table rows.
+
+        :meta private:
+        """
+        net: Any = self.net
+        return net.compute_indices(x) if net.list_computed_lookups() else x
+
+    def without_index_arithmetic(self, tables: frozenset[str]) -> Model:
+        """Return a model that takes the results of `compute_embedding_indices` for these embedding tables.
+
+        :meta private:
+        """
+        net: Any = self.net
+        if tables.isdisjoint(net.list_computed_lookups()):
+            return self
+        models: dict[frozenset[str], Model] = vars(self).setdefault("_without_arithmetic", {})
+        if tables not in models:
+            models[tables] = replace(self, net=net.without_index_arithmetic(tables))
+        return models[tables]
+
     def without_initial_values(self) -> Model:
         """Return an equal model whose imported network no longer holds the weights of its source."""
         net = drop_imported_values(self.net)

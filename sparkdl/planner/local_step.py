@@ -88,7 +88,7 @@ def measure_step_time(fit_spec: FitSpec, batch_size: int) -> StepTime:
     if fit_spec.sparse_embeddings is None:  # a batch that exceeds the global one may need dense updates
         working = None
     elif working is not None:
-        working = working.union_with_rows([working.tables.find_used_rows([reader.x])])
+        working = working.union_with_rows([working.from_samples(working.whole, working.tables, [reader.x]).rows])
     sums = StepVector.empty(layout if working is None else working.layout, run.params.dtype)
     profile = Profile()
     laps = list[tuple[float, float]]()

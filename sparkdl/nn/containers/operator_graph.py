@@ -24,7 +24,7 @@ from sparkdl.nn.operators import guards
 from sparkdl.nn.operators.buffers import HIGH, propose_buffer, read_buffer, store_buffer
 from sparkdl.nn.operators.guards import Branch
 from sparkdl.nn.operators.linear import build_conv2d
-from sparkdl.nn.operators.lookups import ROWS, Lookup, LookupTracer
+from sparkdl.nn.operators.lookups import ROWS, Lookup, LookupTracer, bypass_arithmetic, list_index_names
 from sparkdl.nn.operators.packing import (
     count_columns,
     divide_rows,
@@ -49,6 +49,7 @@ from sparkdl.nn.operators.registry import Run
 UPDATE = "new:"  # a step named "new:x" computes the next value of the buffer x
 DENSE = {"linear": "dense", "conv2d": "dense_conv2d"}  # the operators for weights with the outputs last
 PAIRING = ("scaled_dot_product_attention", "matmul", "bmm", "baddbmm", "einsum")  # may relate all positions of a list
+INDEX_TYPES = ("int64", "int32", "float", "double")  # of inputs that can hold the number of any row of a reduced table
 NORMALIZATIONS = ("batch_norm", "instance_norm")  # their arguments 3 and 5 are the running mean and the mode
 
 
@@ -97,7 +98,7 @@ class OperatorGraph(Layer):
         return f"OperatorGraph({inputs}; {len(self.steps)} operators)"
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in ("_interpreters", "_constants")}
+        return {name: value for name, value in vars(self).items() if not name.endswith(("_interpreters", "_constants"))}
 
     @property
     def in_shape(self) -> Shape:
@@ -139,8 +140,40 @@ class OperatorGraph(Layer):
         steps = (step for step in self.training_steps or self.steps if step.operator == "batch_norm")
         return sum(bool(_use_frozen_statistics(step, frozenset(frozen)).args[5]) for step in steps)
 
-    def list_offset_lookups(self) -> Mapping[str, Lookup]:
-        return self._lookups
+    def list_computed_lookups(self) -> Mapping[str, Sequence[int]]:
+        return {name: lookup.positions for name, lookup in self._lookups.items() if lookup.is_computed}
+
+    def compute_indices(self, x: Array) -> Array:
+        """Return a copy of x (N, ...) in which the columns of `list_computed_lookups` hold rows of their tables."""
+        is_double = any(v.dtype == "float64" for v in self.variables if v.role == "parameter")
+        run = Run(Ctx(keep=False), np.dtype(np.float64 if is_double else np.float32))
+        values = self._constants | self._bind_inputs(split_inputs(self.inputs, x), run.dtype)
+        # Without the arithmetic, the same steps carry each element's place in x to its place among the indices.
+        parts = split_inputs(self.inputs, np.arange(x.size).reshape(x.shape))
+        places = self._constants | {argument.name: part for argument, part in zip(self.inputs, parts, strict=True)}
+        (computing, names), (locating, place_names) = self._index_interpreters
+        computing.run(values, run)
+        locating.run(places, run)
+        indices = np.array(x, np.float64, order="C")
+        for name, place in zip(names, place_names, strict=True):
+            indices.put(places[place], values[name])
+        return indices
+
+    def without_index_arithmetic(self, tables: Collection[str]) -> Self:
+        """Return a graph whose inputs hold the rows of these tables, as those of `compute_indices` do."""
+        return self.map_steps(lambda steps: remove_unused_steps(bypass_arithmetic(steps, tables), self._list_results()))
+
+    @cached_property
+    def _index_interpreters(self) -> list[tuple[Interpreter, list[str]]]:
+        """The interpreter of the computed indices with the names of its results, with and without the arithmetic."""
+        tables = self.list_computed_lookups()
+        own = self.training_steps or self.steps
+        interpreters = []
+        for steps in (own, bypass_arithmetic(own, tables)):
+            names = list_index_names(steps, tables)
+            needed = remove_unused_steps([step for step in steps if step.operator != "assert_async"], names)
+            interpreters.append((Interpreter(needed, names), names))
+        return interpreters
 
     def find_hidden_matrices(self, is_output: bool) -> dict[str, bool]:
         # Hidden matrices are weights that are no table and no output layer.
@@ -355,7 +388,10 @@ class OperatorGraph(Layer):
 
     def _bind_values(self, p: Params, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
         """Return the variables and the inputs by name, in the types that the steps expect."""
-        values = self._bind_variables(p, dtype)
+        return self._bind_variables(p, dtype) | self._bind_inputs(inputs, dtype)
+
+    def _bind_inputs(self, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
+        values = {}
         for argument, part in zip(self.inputs, inputs, strict=True):
             value = values[argument.name] = part.astype(_resolve(argument.dtype, dtype), copy=False)
             if value.dtype.kind != "f" and (is_wrong := value != stop_gradient(part)).any():
@@ -370,7 +406,7 @@ class OperatorGraph(Layer):
             return cache.backpropagate(dy, g, ctx.dx)
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        return {name: lookup.positions for name, lookup in self._lookups.items() if not any(lookup.offsets)}
+        return {name: lookup.positions for name, lookup in self._lookups.items() if not lookup.is_computed}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         madds, work, moved = self.cost
@@ -416,7 +452,7 @@ class OperatorGraph(Layer):
 
     @cached_property
     def _lookups(self) -> dict[str, Lookup]:
-        """The embedding tables that allow sparse updates, including those whose indices get a constant offset."""
+        """The embedding tables that allow sparse updates, including those whose indices are computed."""
         steps = self.training_steps or self.steps
         if self.pads_inputs or self.has_other_steps or not any(step.operator.startswith("embedding") for step in steps):
             return {}
@@ -424,7 +460,8 @@ class OperatorGraph(Layer):
         ends = np.cumsum([math.prod(x.shape) for x in self.inputs])
         parts = np.split(np.tile(np.arange(width), (ROWS, 1)), ends[:-1], axis=1)
         codes = {x.name: part.reshape(ROWS, *x.shape) for x, part in zip(self.inputs, parts, strict=True)}
-        tracer = LookupTracer(dict(self._constants), codes)
+        narrow = {x.name for x in self.inputs if x.dtype not in INDEX_TYPES}
+        tracer = LookupTracer(dict(self._constants), {name: codes[name] for name in codes.keys() - narrow})
         tracer.trace(steps, self._list_results())
         names = {v.name for v in self.variables if not v.data}
         tracer.other_uses |= tracer.tables.keys() - names  # a table that is computed from parameters

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
@@ -55,8 +55,6 @@ class SparseEmbeddings:
     """
 
     tables: tuple[SparseEmbeddingGroup, ...]
-    # (input position, constant) where the network adds a constant to an index, as several fields in one table do
-    _offsets: tuple[tuple[int, int], ...] = field(default=(), kw_only=True)
 
     @classmethod
     def find_in_model(cls, model: Model, batch_size: int, *, info: DataInfo | None = None) -> Self | None:
@@ -68,13 +66,9 @@ class SparseEmbeddings:
         """
         shapes = {s.name: s.shape for s in model.layout.trainable_segments}
         groups = dict[tuple[int, ...], list[str]]()
-        lookups = dict(find_embedding_lookups(model.net, model.in_shape))
-        offsets: list[tuple[int, int]] = []
-        for name, (positions, shifts) in model.net.list_offset_lookups().items():
-            lookups[name] = tuple(positions)
-            offsets += [pair for pair in zip(positions, shifts, strict=True) if pair[1]]
+        lookups = {**find_embedding_lookups(model.net, model.in_shape), **model.net.list_computed_lookups()}
         for name, entries in lookups.items():
-            groups.setdefault(entries, []).append(name)
+            groups.setdefault(tuple(entries), []).append(name)
         uses = Counter(entry for entries in groups for entry in entries)
         always_sparse = set(find_sparse_tables(model.net, model.in_shape))
         if (sampled := model.net.sampled_table) is not None and sampled in shapes:
@@ -95,7 +89,7 @@ class SparseEmbeddings:
         share = 0 if any(table.names[0] in always_sparse for table, _ in candidates) else SHARE
         if sum(num_params for _, num_params in candidates) < share * model.layout.num_trainable or not candidates:
             return None
-        return cls(tuple(table for table, _ in candidates), _offsets=tuple(offsets))
+        return cls(tuple(table for table, _ in candidates))
 
     def to_global_indices(self, x: Array) -> Array:
         """Convert the E embedding indices of each sample to row numbers (N, E) in the concatenated tables.
@@ -104,8 +98,6 @@ class SparseEmbeddings:
             ValueError: If a value is not a valid index into its table.
         """
         values = x.reshape(len(x), math.prod(x.shape[1:]))[:, self.index_input_positions]
-        if self._offsets:
-            values = values + self._offset_by_input
         with np.errstate(invalid="ignore"):  # NaN and infinities are rejected below
             indices = values.astype(np.int64)
         invalid = (indices != values) | (indices < 0) | (indices >= self._table_size_by_input)
@@ -151,11 +143,6 @@ class SparseEmbeddings:
     def table_name_by_input(self) -> tuple[str, ...]:
         """For each embedding index column of the input, the parameter name to use in error messages."""
         return tuple(self.tables[i].names[0] for i in self.table_number_by_input)
-
-    @cached_property
-    def _offset_by_input(self) -> Array:
-        offsets = dict(self._offsets)
-        return np.array([offsets.get(position, 0) for position in self.index_input_positions], np.int64)
 
     @cached_property
     def _table_size_by_input(self) -> Array:

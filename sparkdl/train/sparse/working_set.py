@@ -54,7 +54,7 @@ class EmbeddingWorkingSet:
             tables: The model's sparsely updated embedding tables.
             samples: Minibatches of network inputs.
         """
-        samples = list(samples)
+        samples = [whole.compute_embedding_indices(x) for x in samples]
         has_bags = any(x.dtype == object for x in samples)
         rows = find_used_embedding_rows(tables, samples) if has_bags else tables.find_used_rows(samples)
         return cls(whole, tables, rows)
@@ -81,7 +81,7 @@ class EmbeddingWorkingSet:
     def reduced_model(self) -> Model:
         """The model with only the selected embedding rows. Pass its inputs through `remap_sample_indices` first."""
         sizes = {name: len(rows) for name, rows in self._embedding_rows_by_parameter.items()}
-        return self.whole.with_resized_embeddings(sizes)
+        return self.whole.without_index_arithmetic(frozenset(sizes)).with_resized_embeddings(sizes)
 
     @property
     def layout(self) -> Layout:
@@ -101,8 +101,9 @@ class EmbeddingWorkingSet:
         if x.dtype == object:
             return remap_embedding_indices(tables, self.rows, x)
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
-        offsets = self.table_start_offsets[tables.table_number_by_input] + tables._offset_by_input
-        flat[:, tables.index_input_positions] = np.searchsorted(self.rows, tables.to_global_indices(x)) - offsets
+        offsets = self.table_start_offsets[tables.table_number_by_input]
+        indices = tables.to_global_indices(self.whole.compute_embedding_indices(x))
+        flat[:, tables.index_input_positions] = np.searchsorted(self.rows, indices) - offsets
         return flat.reshape(x.shape)
 
     def gather_from_full_vector(self, whole: Array, *, out: Array | None = None) -> Array:
