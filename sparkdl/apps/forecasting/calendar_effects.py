@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from sparkdl.apps.forecasting.panel import Panel
 from sparkdl.apps.forecasting.seasons import estimate_profile
 
 MAX_WEEK_STEPS = 2016  # five minutes each
+MIN_CYCLES = 1.5  # that a series must cover for a cycle to be fitted
 MIN_ACTIVE_SHARE = 0.25  # of a series' values that exceed its lowest; rarer sales show no calendar
 MAX_DEVIATIONS = 5  # mean absolute deviations; bounds what a spike adds to the short season
 DAYS_BEFORE_MONTH = np.cumsum([0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30])
@@ -35,10 +37,18 @@ def list_cycles(frequency: Frequency, season: int) -> list[Cycle]:
     if step < DAY and not WEEK % step and season < WEEK // step <= MAX_WEEK_STEPS:
         cycles.append(Cycle(WEEK // step, 16, lambda clock: clock // step))
     if step <= DAY and season * step < 300 * DAY:
-        cycles.append(Cycle(31, 36, _count_days_of_months))
-        cycles.append(Cycle(365, 10, _count_days_of_years))
-        cycles.append(Cycle(12 * 35, 10, _count_weekdays_of_months, is_smooth=False))
+        cycles.append(Cycle(31, 36, partial(_count_by_day, _count_days_of_months)))
+        cycles.append(Cycle(365, 10, partial(_count_by_day, _count_days_of_years)))
+        cycles.append(Cycle(12 * 35, 10, partial(_count_by_day, _count_weekdays_of_months), is_smooth=False))
     return cycles
+
+
+def _count_by_day(count_cells: Callable[[Array], Array], clock: Array) -> Array:
+    """Call `count_cells` once for each day, because calendar arithmetic is slow and series share their days."""
+    days = clock // DAY
+    if not days.size or np.ptp(days) >= days.size:
+        return count_cells(clock)
+    return np.asarray(count_cells(np.arange(days.min(), days.max() + 1) * DAY)[days - days.min()])
 
 
 def _split_months(clock: Array) -> tuple[Array, Array]:
@@ -98,14 +108,14 @@ class CalendarEffects:
             return
         rows = _select_active_rows(panel, limits)
         owner = panel.owner[rows]
-        rest = panel.values[rows]
+        phases = np.unique(owner * season + panel.position[rows] % season, return_inverse=True)[1]
+        adjusted = _remove_season(phases, panel.values[rows])
         for cycle in cycles if len(rows) else ():
-            adjusted = _remove_season(panel, rows, rest, season)
             effect = _fit_effect(cycle, len(limits), owner, panel.clock[rows], adjusted)
             if effect is not None:
                 self._effects.append(effect)
                 self.of_rows += effect.look_up(panel.owner, panel.clock)
-                rest = panel.values[rows] - self.of_rows[rows]
+                adjusted = _remove_season(phases, panel.values[rows] - self.of_rows[rows])
 
     def look_up(self, series: Array, positions: Array) -> Array:
         """Return the effects at the positions (N, T) of N series."""
@@ -127,12 +137,11 @@ def _select_active_rows(panel: Panel, limits: Array) -> Array:
 
 def _average_by(groups: Array, values: Array) -> Array:
     """Return the mean of each value's group."""
-    return np.asarray(np.bincount(groups, values)[groups] / np.bincount(groups)[groups])
+    return np.asarray((np.bincount(groups, values) / np.bincount(groups).clip(1))[groups])
 
 
-def _remove_season(panel: Panel, rows: Array, values: Array, season: int) -> Array:
+def _remove_season(phases: Array, values: Array) -> Array:
     """Subtract the short season, which the network models, so that it does not count as noise."""
-    phases = np.unique(panel.owner[rows] * season + panel.position[rows] % season, return_inverse=True)[1]
     rest = values - _average_by(phases, values)
     limit = MAX_DEVIATIONS * _average_by(phases, np.abs(rest))
     return np.asarray(rest + _average_by(phases, rest - rest.clip(-limit, limit)))
@@ -142,17 +151,20 @@ def _fit_effect(cycle: Cycle, count: int, owner: Array, clock: Array, values: Ar
     """Fit the series in which at least half of the phases recur. Rows are sorted by series and time."""
     period = cycle.period
     cells = cycle.count_cells(clock)
+    if np.ptp(cells) + 1 < MIN_CYCLES * period:
+        return None
     last_cycles = np.zeros(count, np.int64)
-    last_cycles[owner] = cells // period
-    ages = last_cycles[owner] - cells // period
+    numbers = cells // period
+    last_cycles[owner] = numbers
+    ages = last_cycles[owner] - numbers
     is_new_cell = (np.diff(cells, prepend=0) != 0) | (np.diff(owner, prepend=-1) != 0)
-    is_fitted = np.bincount(owner, is_new_cell & (ages < cycle.cycles), count) >= 1.5 * period
+    is_fitted = np.bincount(owner, is_new_cell & (ages < cycle.cycles), count) >= MIN_CYCLES * period
     if not is_fitted.any():
         return None
     is_used = is_fitted[owner] & (ages < cycle.cycles)
     cycles = int(ages[is_used].max()) + 1
     rows = np.cumsum(is_fitted) * is_fitted
-    at = ((rows[owner] * cycles - 1 - ages) * period + cells % period)[is_used]
+    at = ((rows[owner] * cycles - 1 - ages) * period + cells - numbers * period)[is_used]
     size = rows.max() * cycles * period
     counts = np.bincount(at, minlength=size)
     means = np.bincount(at, values[is_used], size) / np.where(counts > 0, counts, np.nan)

@@ -100,11 +100,14 @@ def average_around(values: Array, width: int, centers: Array | None = None) -> A
     """Average the `width` values (N, T) around each position, or around `centers` (N, T). NaN is a gap."""
     length = values.shape[1]
     first = (np.arange(length)[None] if centers is None else centers) - width // 2
+    offsets = (length + 1) * np.arange(len(values))[:, None]
+    starts, stops = (offsets + at.clip(0, length) for at in (first, first + width))
+    is_known = ~np.isnan(values)
+    sums = np.zeros((len(values), length + 1))
     totals = []
-    for terms in (np.nan_to_num(values), ~np.isnan(values)):
-        sums = np.pad(terms.cumsum(axis=1), ((0, 0), (1, 0)))
-        ends = [np.take_along_axis(sums, at.clip(0, length), axis=1) for at in (first, first + width)]
-        totals.append(ends[1] - ends[0])
+    for terms in (np.where(is_known, values, 0), is_known):
+        np.cumsum(terms, axis=1, out=sums[:, 1:])
+        totals.append(sums.take(stops) - sums.take(starts))
     return np.asarray(totals[0] / np.where(totals[1] > 0, totals[1], np.nan))
 
 
@@ -141,7 +144,7 @@ def _estimate_growth(rest: Array, levels: Array, weights: Array) -> tuple[Array,
 
 
 def _average_cycles(cells: Array, weights: Array) -> Array:
-    return np.asarray((weights * cells).sum(axis=1) / (weights.sum(axis=1) + TINY))
+    return np.asarray(np.einsum("ncp,ncp->np", weights, cells) / (weights.sum(axis=1) + TINY))
 
 
 def _shrink_means(cells: Array, weights: Array) -> Array:
@@ -149,7 +152,7 @@ def _shrink_means(cells: Array, weights: Array) -> Array:
 
     A value that occurs in only one cycle raises its phase's variance as much as its mean, so it leaves no trace.
     """
-    cells = np.nan_to_num(cells)
+    cells = np.where(np.isnan(cells), 0, cells)
     means = _average_cycles(cells, weights)
     effective = weights.sum(axis=1) ** 2 / ((weights**2).sum(axis=1) + TINY)
     is_repeated = effective > 1.01

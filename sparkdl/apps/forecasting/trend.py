@@ -131,9 +131,11 @@ def _combine_smoothers(values: Array, horizon: int, sharpness: Array, first_shar
 
 def _smooth(values: Array, origins: Array) -> tuple[Array, Array]:
     """Return the weighted means (N, origins, half-lives) of the values before each origin, and their mean ages."""
-    ages = origins[:, None] - 1 - np.arange(values.shape[1])[:, None, None]
+    steps = np.arange(values.shape[1])[:, None]
+    ages = origins[:, None] - 1 - steps[:, None]
     # The floor lets the last value stand in after a gap of any length.
-    weights = np.where(ages >= 0, 0.5 ** np.minimum(ages.clip(0) / HALF_LIVES, 250 + ages * 1e-3), 0)
+    by_age = 0.5 ** np.minimum(steps / HALF_LIVES, 250 + steps * 1e-3)
+    weights = np.pad(by_age, ((0, 1), (0, 0))).take(ages[..., 0].clip(-1), axis=0)
     is_known = (~np.isnan(values)).astype(np.float64)
     totals = np.tensordot(is_known, weights, 1) + TINY
     return np.tensordot(np.nan_to_num(values), weights, 1) / totals, np.tensordot(is_known, weights * ages, 1) / totals
