@@ -18,6 +18,7 @@ from sparkdl.train.metrics.regression import RowAveragedMetric
 
 BLOCK_QUERIES = 256
 BLOCK_ITEMS = 2048
+GROUPS_PER_ITEM = 25  # few of a list's items then share a group
 LIST_METRICS = ("ndcg", "recall", "hit_rate")
 
 
@@ -31,7 +32,8 @@ class Lists(NamedTuple):
     @property
     def positions(self) -> Array:
         """The position of each entry in its list."""
-        return np.asarray(np.arange(len(self.owners)) - np.searchsorted(self.owners, self.owners))
+        lengths = np.bincount(self.owners)
+        return concat_ranges(np.zeros_like(lengths), lengths)
 
     def take(self, entries: Array) -> Lists:
         """Select entries by mask or position."""
@@ -41,7 +43,10 @@ class Lists(NamedTuple):
 def merge_lists(parts: list[Lists], k: int) -> Lists:
     """Keep the best k entries of each owner. Among equal scores, earlier entries win."""
     merged = Lists(*map(np.concatenate, zip(*parts, strict=True)))
-    merged = merged.take(np.lexsort((-merged.scores, merged.owners)))
+    # Complex numbers sort by both parts, and unlike lexsort, the stable sort profits from lists that are in order.
+    keys = merged.owners.astype(complex)
+    keys.imag = np.fmin(-merged.scores, np.inf)
+    merged = merged.take(keys.argsort(kind="stable"))
     return merged.take(merged.positions < k)
 
 
@@ -67,13 +72,20 @@ def select_top_k(queries: Array, table: Array, k: int, excluded: tuple[Array, Ar
             inside = slice(*np.searchsorted(own_rows, (start, start + BLOCK_ITEMS)))
             scores[own_owners[inside], own_rows[inside] - start] = -np.inf
             if k < scores.shape[1] and np.isneginf(floor).any():
-                floor = np.maximum(floor, np.nextafter(np.partition(scores, -k, axis=1)[:, -k], -np.inf))
+                floor = np.maximum(floor, np.nextafter(_bound_kth_best(scores, k), -np.inf))
             at, columns = np.divmod(np.flatnonzero(scores > floor[:, None]), scores.shape[1])
             best = merge_lists([best, Lists(at, columns + start, scores[at, columns])], k)
             last = best.take(best.positions == k - 1)
             floor[last.owners] = last.scores
         results.append(best._replace(owners=best.owners + first))
     return Lists(*map(np.concatenate, zip(*results, strict=True)))
+
+
+def _bound_kth_best(scores: Array, k: int) -> Array:
+    """Return a lower bound (N,) on each row's k-th best score: that among the maxima of many groups of columns."""
+    groups = min(scores.shape[1], GROUPS_PER_ITEM * k)
+    grouped = scores[:, : scores.shape[1] // groups * groups].reshape(len(scores), -1, groups)
+    return np.partition(grouped.max(axis=1), -k, axis=1)[:, -k]
 
 
 def select_first_k(items: Array, scores: Array, k: int, excluded: Histories) -> Lists:
