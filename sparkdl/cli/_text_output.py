@@ -28,7 +28,8 @@ def format_csv(
     `disabled` has the writer options that are false, in lower case. `mark` is the quote, and `end` the line end.
     """
     formula = re.compile(FORMULA, re.ASCII)
-    special = "".join(rf"\x{{{ord(char):x}}}" for char in (sep if "escapequotes" in disabled else sep + mark))
+    special = (sep if "escapequotes" in disabled else sep + mark) + "\r\n"
+    needs_quotes = "|".join(["^$", *(rf"\x{{{ord(char):x}}}" for char in special)])
 
     def format_cells(values: pa.Array) -> pa.Array:
         if pa.types.is_nested(values.type):
@@ -37,14 +38,12 @@ def format_csv(
             texts = _map_values(values, lambda value: f"[{value.hex(' ').upper()}]")
         else:
             texts = _format_scalars(values)
-        if pa.types.is_string(values.type) and "escapeformulas" not in disabled:
+        if pa.types.is_string(values.type) and "escapeformulas" not in disabled and _may_contain(texts, "=+@-"):
             is_suspect = pc.match_substring_regex(texts, r"^[\s\v]*[=+@-]")
             texts = _rewrite(texts, is_suspect, lambda text: f"'{text}" if formula.match(text) else text)
-        needs_quotes = pc.match_substring_regex(texts, rf"[{special}\r\n]|^$")
-        if mark and needs_quotes.true_count:
-            texts = pc.if_else(
-                needs_quotes, _concatenate(mark, pc.replace_substring(texts, mark, 2 * mark), mark), texts
-            )
+        if mark and (_may_contain(texts, special) or pc.equal(texts, "").true_count):
+            quoted = _concatenate(mark, pc.replace_substring(texts, mark, 2 * mark), mark)
+            texts = pc.if_else(pc.match_substring_regex(texts, needs_quotes), quoted, texts)
         return texts.fill_null("")
 
     if "header" not in disabled:
@@ -57,6 +56,12 @@ def format_json_lines(batches: Iterable[pa.RecordBatch], omit_nulls: bool = True
     """Yield the lines of each batch."""
     for batch in batches:
         yield _join_lines(_format_json(batch.to_struct_array(), omit_nulls), "\n")
+
+
+def _may_contain(texts: pa.Array, characters: str) -> bool:
+    """Search the bytes of all texts at once, which is much faster than a regular expression for each."""
+    content = bytes(texts.buffers()[2] or b"")
+    return any(character.encode() in content for character in characters)
 
 
 def _join_lines(lines: pa.Array, end: str) -> str:
