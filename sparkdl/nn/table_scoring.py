@@ -73,10 +73,8 @@ class TableScorer:
         columns = [at for _, at in Inputs(self.bags[0][0].inputs).iter_column_slices()]
         repeated = {}
         for j, column in enumerate(self.bags[0][0].inputs):
-            if column.size or column.bins:
-                positions, codes = find_distinct_rows(x[:, columns[j]])
-                if MIN_REPEATS * len(positions) <= len(x):
-                    repeated[j] = positions, codes
+            if (column.size or column.bins) and (found := _find_repeated_values(x[:, columns[j]])):
+                repeated[j] = found
         starts = np.cumsum([0, *(len(positions) for positions, _ in repeated.values())])
         index = np.empty((len(x), len(repeated)), np.int64)
         values = np.zeros((np.diff(starts).max(initial=0), x.shape[1]), x.dtype)  # each column lists its own
@@ -98,6 +96,15 @@ class TableScorer:
             layers = (W[:, at], first["b"]), (second["W"], second["b"]), (last["W"], last["b"])
             outputs.append(run_members(rest.astype(W.dtype, copy=False), index, tables, *layers))
         return np.concatenate(outputs, axis=2)
+
+
+def _find_repeated_values(column: Array) -> tuple[Array, Array] | None:
+    """Return `find_distinct_rows(column)`, or None if there are too many. The first rows usually show that."""
+    for rows in column[: len(column) // (MIN_REPEATS - 1)], column:
+        positions, codes = find_distinct_rows(rows)
+        if MIN_REPEATS * len(positions) > len(column):
+            return None
+    return positions, codes
 
 
 def _apply_to_chunks(function: Callable[[Array], Array], most: int, x: Array) -> Array:

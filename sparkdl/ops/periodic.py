@@ -11,7 +11,9 @@ from sparkdl._base.typing import Array
 
 def embed_periodically(z: Array, f: Array, p: Array, a: Array) -> Array:
     """Compute the waves y (N, D) with the frequencies f, the phases p and the amplitudes a."""
-    y: Array = np.cos(z * (math.tau * f) + p)
+    y: Array = z * (math.tau * f)
+    y += p
+    np.cos(y, out=y)
     y *= a
     return y
 
