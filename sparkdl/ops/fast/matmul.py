@@ -38,7 +38,15 @@ from sparkdl.ops.fast.blocking import (
     locate_next_blocks,
     queue_next_rows,
 )
-from sparkdl.ops.fast.products import AVX512, MAX_TERMS, PACKED_STRIDE, TILE_VECTORS, multiply_in_tiles, multiply_packed
+from sparkdl.ops.fast.products import (
+    AVX512,
+    MAX_TERMS,
+    PACKED_STRIDE,
+    TILE_VECTORS,
+    clear_prefetch_queue,
+    multiply_in_tiles,
+    multiply_packed,
+)
 from sparkdl.ops.packed_weights import find_packed
 from sparkdl.ops.scratch import allocate_aligned
 
@@ -50,6 +58,7 @@ HAS_SMALL_CACHES = AVX512 and cpu_name() in ("skylake-avx512", "cascadelake", "c
 WIDE_TERMS = 128 if AVX512 and not HAS_SMALL_CACHES else MAX_TERMS
 MAX_PACKED = 256 * 256 if HAS_SMALL_CACHES else BLOCK_ELEMENTS  # elements in a block of b
 MIN_WIDE_COLS = 129  # narrower products gain little from the shorter panels
+MAX_UNPACKED_ROWS = 16  # so few rows of a do not repay a copy of b
 MIN_PANELS_TO_PACK_ROWS = 8  # from this many panels of b, the faster tiles repay a copy of the rows of a
 MIN_SHARED_WORK = 8_000_000  # multiply-adds per thread; about 0.2 ms, which repays waking the thread
 AMX_SPEEDUP = 4  # a thread needs this many times the work on tiles
@@ -240,10 +249,15 @@ def multiply_matrices(
     for j in range(0, cols, width):
         for k in range(0, inner, terms):
             nk, nj = min(terms, inner - k), min(width, cols - j)
-            pack_panels((pb + (k * bk + j * bj), bk, bj), nk, nj, workspace + PACKED_B)
-            next_a, next_b = locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
             out = (c[0] + j, c[1])
             addend = out if k else (d[0] + j, d[1])
+            if rows <= MAX_UNPACKED_ROWS and bj == 1:
+                left, right = (a[0] + k * a[2], a[1], 0, a[2]), (pb + (k * bk + j), 0, bk)
+                clear_prefetch_queue(workspace)
+                multiply_in_tiles(left, right, out, addend, 1, nk, rows, nj, workspace)
+                continue
+            pack_panels((pb + (k * bk + j * bj), bk, bj), nk, nj, workspace + PACKED_B)
+            next_a, next_b = locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
             _multiply_packed_block((a[0] + k * a[2], a[1], a[2], next_a), out, addend, rows, nk, nj, next_b, workspace)
 
 
