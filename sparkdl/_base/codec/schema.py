@@ -121,7 +121,10 @@ class ClassRegistry(NamedTuple):
         raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be serialized: {reason}.")
 
     def _find_registered_name(self, cls: type) -> str | None:
-        return LazyRegistry(self.classes).find_name(cls)
+        if cls in (dict, str):
+            return None
+        registry = LazyRegistry(self.classes)
+        return next((name for name, known in registry.data.items() if known is cls), None) or registry.find_name(cls)
 
     def drop_keys_of_replaced_class(
         self, name: str, arguments: Mapping[str, Any], where: ConfigLocation
@@ -277,6 +280,8 @@ class Schema:
         Raises:
             NotSerializableError: If the object, or one nested in it, has no representation in this schema.
         """
+        if annotation is Any and type(value) in (bool, int, float, str):
+            return value
         choice = next((choice for member in split_union(annotation) if (choice := self._find_type_codec(member))), None)
         if isinstance(choice, Codec):
             return choice.write(value)

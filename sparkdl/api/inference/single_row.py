@@ -19,7 +19,8 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data import DataInfo
+from sparkdl.data import Category, DataInfo
+from sparkdl.data.io.normalize import normalize_string_array, trim_and_mask_missing
 from sparkdl.data.io.python_times import convert_numpy_time
 from sparkdl.data.names import match_row
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
@@ -28,13 +29,20 @@ from sparkdl.data.source.frames import is_instance
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import is_plain_number
+from sparkdl.data.tabular.vocabulary import FIRST
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS
 from sparkdl.errors import DataError
 
 MAX_CACHED = 50_000  # encoded values per column; half of them may be preloaded from the vocabulary
 MAX_CACHED_CHARS = 200
-MAX_VALUES = 2048  # in a request of several rows; the batch path is faster for more
-NARROW_FLOATS = (pa.float16(), pa.float32())
+MAX_INDEXED = 1000  # strings of a vocabulary that the first request finds in the cache
+# The batch path is faster for larger requests.
+MAX_ROWS = 512
+MAX_NUMBERS = 2048
+MAX_TABLE_VALUES = 8192
+MAX_COMPUTED_SINGLY = 24  # more numbers or times of a column are encoded as an array
+NARROW_FLOATS = (pa.float16(), pa.float32())  # such a category is spelled differently as a Python float
+NULL_TYPES = (pa.null(), pa.float64(), pa.string())  # which any kind of column may have if it is empty
 SCALARS = (str, int, float, date, np.datetime64, type(None))
 
 
@@ -52,8 +60,8 @@ class RowEncoder:
         self._info = info
         self._report = report
         self._names = info.spec.features
-        self._max_rows = MAX_VALUES // max(math.prod(info.shape), 1)
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
+        self._max_rows = min(MAX_ROWS, (MAX_TABLE_VALUES if features else MAX_NUMBERS) // max(math.prod(info.shape), 1))
         self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
         self._columns = [
             RawColumnValueEncoder(info, feature)
@@ -97,17 +105,33 @@ class RowEncoder:
             rows = [match_row(row, self._names) for row in x]
             return [[row[name] for row in rows] for name in self._names]
         if isinstance(x, pa.Table) and 0 < len(x) <= self._max_rows:
-            fields = list(map(x.schema.field, self._names))
-            is_annotated = any(field.metadata for field in fields) or {*(x.schema.metadata or ())} - {b"pandas"}
-            is_rounded = self._columns and any(field.type in NARROW_FLOATS for field in fields)
-            return None if is_annotated or is_rounded else [x.column(name).to_pylist() for name in self._names]
+            return self._list_arrow_columns(x)
         if is_instance(x, "pandas", "DataFrame") and 0 < len(x) <= self._max_rows and x.columns.is_unique:
-            # A category in float32 is spelled differently as a Python float.
-            if self._columns and any(dtype.kind == "f" and dtype.itemsize < 8 for dtype in x.dtypes.tolist()):
-                return None
-            cells = dict(zip(x.columns.tolist(), x.to_numpy(object).T, strict=True))
-            return [cells[name].tolist() for name in self._names]
+            return self._list_pandas_columns(x)
         return None
+
+    def _list_arrow_columns(self, x: pa.Table) -> list[list[Any]] | None:
+        """Return None if Python's values would lose what the batch path reads from the schema."""
+        fields = list(map(x.schema.field, self._names))
+        if any(field.metadata for field in fields) or {*(x.schema.metadata or ())} - {b"pandas"}:
+            return None
+        columns = list(map(x.column, self._names))
+        for column in columns if self._columns else ():
+            hides_type = column.null_count == len(x) and column.type not in NULL_TYPES
+            if hides_type or getattr(column.type, "value_type", column.type) in NARROW_FLOATS:
+                return None
+        return [column.to_pylist() for column in columns]
+
+    def _list_pandas_columns(self, x: Any) -> list[list[Any]] | None:
+        """Return None if Python's values would lose what the batch path reads from the dtypes."""
+        cells = dict(zip(x.columns.tolist(), zip(x.dtypes.tolist(), x.to_numpy(object).T, strict=True), strict=True))
+        for dtype, values in map(cells.__getitem__, self._names):
+            dtype = dtype.categories.dtype if hasattr(dtype, "categories") else dtype
+            hides_type = type(values[0]).__name__ in ("NAType", "NaTType")
+            is_sparse = hasattr(dtype, "fill_value")
+            if hides_type or is_sparse or (self._columns and dtype.kind == "f" and dtype.itemsize < 8):
+                return None
+        return [cells[name][1].tolist() for name in self._names]
 
     def _encode_columns(self, columns: list[list[Any]]) -> Array:
         encoded = [encoder.encode(values) for encoder, values in zip(self._columns, columns, strict=True)]
@@ -133,6 +157,19 @@ def _unify_values(values: list[Any]) -> list[Any]:
     return values
 
 
+def _index_strings(feature: Feature, info: DataInfo) -> dict[tuple[type, Any], list[float]]:
+    """Return the index of each string of a small vocabulary, if cleaning leaves all of them as they are."""
+    column, vocabulary = feature.column, feature.index_vocabulary
+    is_plain = type(column.kind) is Category and column.source == "text" and column.scale is None
+    if vocabulary is None or not is_plain or len(vocabulary.values) > MAX_INDEXED:
+        return {}
+    if not normalize_string_array(trim_and_mask_missing(vocabulary.values, info.spec.missing)).equals(
+        vocabulary.values
+    ):
+        return {}
+    return {(str, value): [float(index)] for index, value in enumerate(vocabulary.values.to_pylist(), FIRST)}
+
+
 class RawColumnValueEncoder:
     """Converts raw Python values of one feature column to the numbers that the network reads.
 
@@ -147,7 +184,8 @@ class RawColumnValueEncoder:
         used = info.preprocess.used_features if isinstance(info.preprocess, TableEncoder) else ()
         self._companions = [each for each in used if each.column.origin == self._name]
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
-        self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
+        # The type is part of the key, because True == 1.
+        self._cache: dict[tuple[type, Any], list[float]] = {} if self._companions else _index_strings(feature, info)
         self._requests = 0
         self.misses = 0
 
@@ -162,13 +200,12 @@ class RawColumnValueEncoder:
     @cached_property
     def _encode_value(self) -> Callable[[Any], Sequence[float]]:
         """A function that encodes one value without batch preprocessing, or raises KeyError."""
-
-        def look_up(value: Any) -> Sequence[float]:
-            return self._cache[type(value), value if isinstance(value, SCALARS) else None]
-
         if self._companions or getattr(self._feature.column.kind, "checks_unit", False):
-            return look_up
-        return self._feature.build_value_encoder(look_up, self._whole.spec.missing)
+            return self._look_up
+        return self._feature.build_value_encoder(self._look_up, self._whole.spec.missing)
+
+    def _look_up(self, value: Any) -> Sequence[float]:
+        return self._cache[type(value), value if isinstance(value, SCALARS) else None]
 
     def encode_batch(self, values: Sequence[Any]) -> Array:
         """Preprocess N raw values into network inputs (N, width). Raise DataError if a value is invalid."""
@@ -183,10 +220,13 @@ class RawColumnValueEncoder:
         """Preprocess a few values of one type. Raise ValueError if the whole request must take the batch path."""
         self._requests += 1
         # A script that predicts only once does not repay this.
-        if self._requests == 2 and (frequent := self._feature.list_frequent_values(MAX_CACHED // 2)):
-            self._encode_and_cache(frequent)
+        if self._requests == 2:
+            frequent = self._feature.list_frequent_values(MAX_CACHED // 2)
+            if any((type(value), value) not in self._cache for value in frequent):
+                self._encode_and_cache(frequent)
         try:
-            rows = list(map(self._encode_value, values))
+            is_long = len(values) > MAX_COMPUTED_SINGLY and self._encode_value != self._look_up
+            rows = self._encode_together(values) if is_long else list(map(self._encode_value, values))
         except KeyError:
             self.misses += 1
             rows = self._encode_and_cache(values)
@@ -198,10 +238,15 @@ class RawColumnValueEncoder:
     def _encoded_null(self) -> list[float]:
         return list(self.encode_batch([None])[0])
 
-    def _encode_and_cache(self, values: Sequence[Any]) -> list[Sequence[float]]:
-        if len({getattr(value, "tzinfo", None) for value in values if value is not None}) > 1:
+    def _encode_together(self, values: Sequence[Any]) -> list[Sequence[float]]:
+        is_plain = {*map(type, values)} <= {str, int, float, type(None)}
+        if not is_plain and len({getattr(value, "tzinfo", None) for value in values if value is not None}) > 1:
             raise ValueError("Arrow would give all times the zone of the first.")
-        rows: list[Any] = self.encode_batch(list(map(convert_numpy_time, values))).tolist()
+        rows: list[Any] = self.encode_batch(values if is_plain else list(map(convert_numpy_time, values))).tolist()
+        return rows
+
+    def _encode_and_cache(self, values: Sequence[Any]) -> list[Sequence[float]]:
+        rows = self._encode_together(values)
         for value, row in zip(values, rows, strict=True):
             is_small = (
                 len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | float | None)

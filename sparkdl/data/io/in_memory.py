@@ -27,14 +27,15 @@ VECTOR = pa.struct(
 def _convert_cells(frame: Any) -> pa.Table:
     """Convert a pandas DataFrame, whose cells may also be intervals, multidimensional arrays and Spark ML vectors."""
     vectors = {}
-    for i, dtype in enumerate(frame.dtypes):
-        if getattr(getattr(dtype, "categories", None), "dtype", dtype).name.startswith("interval"):
+    for i, (_, column) in enumerate(list(frame.items())):
+        dtype = getattr(getattr(column.dtype, "categories", None), "dtype", column.dtype)
+        if not isinstance(dtype, np.dtype) and dtype.name.startswith("interval"):
             frame = frame.copy(deep=False)
-            bins = frame.iloc[:, i].astype("category").cat.as_unordered()
+            bins = column.astype("category").cat.as_unordered()
             # Missing values turn integer edges into floats.
             frame.isetitem(i, bins.cat.rename_categories(lambda each: re.sub(r"\.0\b", "", str(each))))
-    for i in [i for i, dtype in enumerate(frame.dtypes) if dtype == np.dtype(object)]:
-        column = frame.iloc[:, i]
+        if column.dtype != np.dtype(object):
+            continue
         first = next((value for value in column if not isinstance(value, float | None)), None)
         if getattr(first, "ndim", 0) > 1 and not is_vector(first):
             frame = frame.copy(deep=False)
@@ -132,7 +133,8 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
         names = [name for name in data.columns if isinstance(name, str)]
         # If a column is missing, all are kept, so that the error can list them.
         if required_columns and all(select_sources(names, [name]) for name in set(required_columns) - set(names)):
-            data = data[[*dict.fromkeys(select_sources(names, required_columns))]]
+            sources = [*dict.fromkeys(select_sources(names, required_columns))]
+            data = data if sources == data.columns.tolist() else data[sources]
         try:
             table = _convert_cells(unify_time_columns(data))
         except (ValueError, TypeError, OverflowError, NotImplementedError) as e:

@@ -14,6 +14,8 @@ import numpy as np
 if TYPE_CHECKING:
     import pandas as pd
 
+MAY_HOLD_TIMES = ("date", "datetime", "datetime64", "mixed", "period", "timedelta")  # as `infer_dtype` names them
+
 
 def convert_numpy_time(value: Any) -> Any:
     """Convert NumPy's times, pandas' periods and both libraries' durations to Python's types. Keep other values."""
@@ -35,9 +37,8 @@ def unify_time_columns(frame: pd.DataFrame, *, keeps_offsets: bool = False) -> p
     import pandas as pd
 
     result = frame
-    for position in np.flatnonzero(frame.dtypes == np.dtype(object)):
-        column = frame.iloc[:, position]
-        if pd.api.types.infer_dtype(column) not in ("date", "datetime", "datetime64", "mixed", "period", "timedelta"):
+    for position, (_, column) in enumerate(frame.items()):
+        if column.dtype != np.dtype(object) or pd.api.types.infer_dtype(column) not in MAY_HOLD_TIMES:
             continue
         types = set(map(type, column)) - {type(None)}
         if types == {date} or not any(

@@ -202,6 +202,8 @@ class Vocabulary:
 
     def encode(self, codes: Array) -> Array:
         """Map hashed category values (0 if missing) to int64 embedding indices of the same shape."""
+        if codes.size == 1 and not codes.item():  # the empty row that checks a loaded model needs no hashes
+            return np.full(codes.shape, MISSING, np.int64)
         known, indices = self._sorted_hashes_and_indices
         shift, bucket_starts = self._hash_buckets
         flat = np.ravel(codes)  # a field of stored rows is strided

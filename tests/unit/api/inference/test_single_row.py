@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from dataclasses import replace
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 
@@ -108,6 +109,31 @@ def test_small_requests_skip_the_batch_path(table_model, monkeypatch, convert):
     monkeypatch.setattr(predictor, "convert_prediction_input", lambda *_: pytest.fail("the batch path was taken"))
     for _ in range(3):  # the values are new, preloaded and cached
         np.testing.assert_allclose(table_model.predict(request), expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        ROWS[:2].astype({"x": "Sparse[float]"}),
+        ROWS[:2].assign(x=pd.NaT),
+        pa.Table.from_pandas(ROWS[:2].assign(x=pd.NaT)),
+    ],
+    ids=["sparse", "empty times", "empty Arrow times"],
+)
+def test_small_frames_are_refused_for_their_types(table_model, request_):
+    message = predict_or_fail(table_model, request_)
+    assert isinstance(message, str)
+    assert message == predict_or_fail(table_model, request_, in_batches=True)
+
+
+def test_the_first_request_finds_known_strings_unless_cleaning_changes_them(table_model):
+    row = ROWS.iloc[0].to_dict()
+    for missing, misses in (((), 0), ((row["shop"],), 1)):
+        model = replace(
+            table_model, data=replace(table_model.data, spec=replace(table_model.data.spec, missing=missing))
+        )
+        np.testing.assert_equal(model.predict(row), predict_or_fail(model, row, in_batches=True))
+        assert model._predictor.encoder._columns[1].misses == misses
 
 
 def test_times_of_a_request_keep_their_zones(table_model):
