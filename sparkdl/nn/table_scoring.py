@@ -26,7 +26,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.shape import Reshape
 from sparkdl.nn.layers.tabular import TableEmbedding
-from sparkdl.ops.member_networks import UNIT_MULTIPLE, run_members
+from sparkdl.ops.member_networks import UNIT_MULTIPLE, Affine, run_members
 from sparkdl.ops.scratch import allocate_aligned
 
 MIN_ROWS = 512  # fewer do not repay folding and packing the weights
@@ -35,6 +35,7 @@ MAX_VALUES = 1 << 20  # of the inputs that are searched for duplicate rows, and 
 MIN_REPEATS = 8  # rows per distinct value of a column that is looked up
 MAX_OUTPUTS = 32  # for more, the last layer is faster as a matrix product
 LAYERS = [TableEmbedding, Members, Dense, ReLU, Dense, ReLU, MemberDense]
+FUSED_LAYERS = [TableEmbedding, Dense, Reshape, *LAYERS[3:]]  # after `fuse_for_inference`
 
 
 @dataclass(frozen=True)
@@ -54,10 +55,12 @@ class TableScorer:
         for branch in branches:
             layers: Any = assign_layer_names(branch.layers) if type(branch) is Sequential else ()
             named = {name: layer for name, layer in layers if type(layer) is not Dropout}
-            if list(map(type, named.values())) != LAYERS:
+            if list(map(type, named.values())) not in (LAYERS, FUSED_LAYERS):
                 return None
-            embedding, _, first, _, second, _, last = named.values()
-            is_square = first.units == second.units and not first.units % UNIT_MULTIPLE
+            embedding, *front, _, second, _, last = named.values()
+            first = next(layer for layer in front if type(layer) is Dense)
+            shape = Sequential(front).out_shape(embedding.out_shape(Inputs(embedding.inputs)))
+            is_square = shape[1:] == (second.units,) and not second.units % UNIT_MULTIPLE
             if not (is_square and first.bias and second.bias and last.units <= MAX_OUTPUTS):
                 return None
             bags.append((embedding, [name for name, layer in named.items() if type(layer) is not ReLU]))
@@ -85,17 +88,24 @@ class TableScorer:
         outputs = []
         for bag, (embedding, names) in enumerate(self.bags):
             own = p["concat_0"][f"sequential_{bag}"] if self.is_bagged else p
-            vectors, members, first, second, last = (own.get(name, {}) for name in names)
-            W = members["r"][:, :, None] * first["W"]
+            vectors, *front, second, last = (own.get(name, {}) for name in names)
+            W, b = _separate_members(*front, members=len(last["W"]))
             embedded = embedding.forward(vectors, values, Ctx(keep=False))[0].astype(W.dtype, copy=False)
             tables = allocate_aligned((len(W), starts[-1], W.shape[2]), W.dtype)
             for j, (start, stop) in zip(repeated, pairwise(starts), strict=True):
                 at = embedding.locate_output(j)
                 np.matmul(embedded[: stop - start, at], W[:, at], out=tables[:, start:stop])
             rest, at = embedding.embed_some_columns(vectors, x, varying)
-            layers = (W[:, at], first["b"]), (second["W"], second["b"]), (last["W"], last["b"])
+            layers = (W[:, at], b), (second["W"], second["b"]), (last["W"], last["b"])
             outputs.append(run_members(rest.astype(W.dtype, copy=False), index, tables, *layers))
         return np.concatenate(outputs, axis=2)
+
+
+def _separate_members(first: Params, second: Params, members: int) -> Affine:
+    """Return the weights (K, D, H) and biases (K, H) of `Members` and `Dense`, or of a wide `Dense` and `Reshape`."""
+    if "r" in first:
+        return first["r"][:, :, None] * second["W"], np.tile(second["b"], (members, 1))
+    return first["W"].reshape(len(first["W"]), members, -1).swapaxes(0, 1), first["b"].reshape(members, -1)
 
 
 def _find_repeated_values(column: Array) -> tuple[Array, Array] | None:

@@ -19,13 +19,13 @@ def run_members(x: Array, index: Array, tables: Array, first: Affine, second: Af
         x: Inputs (N, D).
         index: For each input, the rows (N, J) to add. They are not checked.
         tables: Each member's table (K, V, H).
-        first: Weights (K, D, H) and bias (H,).
+        first: Weights (K, D, H) and bias (K, H).
         second: Weights (H, H) and bias (H,).
         last: Weights (K, H, C) and bias (K, C).
     """
     y = np.empty((len(x), *last[1].shape), x.dtype)
     for k, table in enumerate(tables):
-        h = x @ first[0][k] + first[1]
+        h = x @ first[0][k] + first[1][k]
         for rows in index.T:
             h += table[rows]
         h = np.maximum(h, 0) @ second[0] + second[1]

@@ -22,6 +22,8 @@ from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 from sparkdl.ops.members import scale_copies, scale_copies_grad
 from sparkdl.ops.scratch import allocate_aligned
 
+FEW_ROWS = 16
+
 
 @dataclass(frozen=True)
 class Members(Layer):
@@ -139,7 +141,10 @@ class MemberMean(Loss):
     def to_predictions(self, z: Array) -> Array:
         rows, members = z.shape[:2]
         predictions = self.loss.to_predictions(z.reshape(rows * members, *z.shape[2:]))
-        return np.asarray(np.add.reduce(predictions.reshape(rows, members, *predictions.shape[1:]), axis=1) / members)
+        predictions = predictions.reshape(rows, members, *predictions.shape[1:])
+        if rows > FEW_ROWS and predictions.dtype.kind == "f" and predictions[0, 0].size > 1:
+            return np.asarray(np.einsum("nk...->n...", predictions) / members)  # equal sums, several times as fast
+        return np.asarray(np.add.reduce(predictions, axis=1) / members)
 
     def infer_prediction_shape(self, out_shape: Shape) -> Shape:
         return self.loss.infer_prediction_shape(out_shape[1:])

@@ -51,7 +51,7 @@ def _pack(W: Array) -> Array:
 
 @kernel
 def _run_members(
-    x: Real2, index: Index2, tables: Real3, W1: Real4, b1: Real1, W2: Real4, b2: Real1, W3: Real3, h: Real3, y: Real3
+    x: Real2, index: Index2, tables: Real3, W1: Real4, b1: Real2, W2: Real4, b2: Real1, W3: Real3, h: Real3, y: Real3
 ) -> None:
     """Add the outputs to y. W1 and W2 are packed, W3 is transposed, and h is scratch memory for both hidden layers."""
     members, size, units = tables.shape
@@ -66,7 +66,7 @@ def _run_members(
             for n in range(rows):
                 for j in range(0, units, 4 * count_lanes(x)):
                     table = get_pointer(tables) + (k * size * units + j)
-                    _sum_rows(table, units, index, start + n, get_pointer(b1) + j, h1 + (n * units + j))
+                    _sum_rows(table, units, index, start + n, get_pointer(b1) + (k * units + j), h1 + (n * units + j))
             for j in range(0, units, panel):
                 a, b = (
                     (get_pointer(x), start * width, width, 0, 1),

@@ -62,8 +62,20 @@ def test_chunks_are_joined_in_order(monkeypatch):
     np.testing.assert_allclose(model.predict_raw(params, x, prepare=True), model.predict_raw(params, x), atol=2e-5)
 
 
-def test_repeated_values_and_rows_are_embedded_once(monkeypatch):
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_a_fused_network_has_the_same_outputs(is_compiled):
+    model, params, x = build(COLUMNS, bags=2)
+    model, params = nn.fuse_for_inference(model, params)
+    params += np.random.default_rng(3).normal(0, 0.02, len(params)).astype(np.float32)  # the members' biases differ
+    with use_compiled_kernels(is_compiled):
+        np.testing.assert_allclose(model.predict_raw(params, x, prepare=True), model.predict_raw(params, x), atol=2e-5)
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_repeated_values_and_rows_are_embedded_once(monkeypatch, is_fused):
     model, params, x = build(["shop", "price", "age"])
+    if is_fused:  # as on Spark
+        model, params = nn.fuse_for_inference(model, params)
     shapes, forward = [], TableEmbedding.forward
     monkeypatch.setattr(TableEmbedding, "forward", lambda *args: shapes.append(args[2].shape) or forward(*args))
     model.predict(params, np.tile(x, (2, 1)))
