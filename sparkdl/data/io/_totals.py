@@ -59,7 +59,9 @@ def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
     """Return the rows with a name such as "North Total", provided that each sums the rows since the previous one."""
     if not any(has_match(chunk.buffers()[2] or b"", SUBTOTAL_BYTES) for chunk in names.chunks):
         return []
-    ends = pc.indices_nonzero(pc.match_substring_regex(names, SUBTOTAL)).to_pylist()
+    distinct = names.unique()
+    matches = distinct.filter(pc.match_substring_regex(distinct, SUBTOTAL))
+    ends = pc.indices_nonzero(pc.is_in(names, matches)).to_pylist()
     counts = Counter(names[end].as_py() for end in ends)
     found = list[int]()
     for start, end in zip([-1, *ends], ends, strict=False):

@@ -125,10 +125,14 @@ def find_offset_after_lines(block: bytes, num_lines: int) -> int:
 
 
 def has_match(text: bytes, regex: str) -> bool:
-    """Search bytes with RE2, which takes linear time, and without copying them."""
+    """Search bytes with RE2, which takes linear time."""
+    return bool(pc.match_substring_regex(_view_as_array(text), regex).true_count)
+
+
+def _view_as_array(text: bytes) -> pa.Array:
+    """Return an array of one binary value, without copying it."""
     offsets = pa.py_buffer(np.array([0, len(text)], np.int64))
-    whole = pa.Array.from_buffers(pa.large_binary(), 1, [None, offsets, pa.py_buffer(text)])
-    return bool(pc.match_substring_regex(whole, regex).true_count)
+    return pa.Array.from_buffers(pa.large_binary(), 1, [None, offsets, pa.py_buffer(text)])
 
 
 def find_encoding(head: bytes, declared: str | None = None) -> str | None:
@@ -192,11 +196,10 @@ def decode_to_utf8_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state
 
 def _to_utf8(block: bytes, layout: TextFileLayout, state: TextParserState) -> bytes:
     try:
-        if not block.isascii():
-            block.decode()
-    except UnicodeDecodeError:
+        _view_as_array(block).cast(pa.large_string())
+    except pa.ArrowInvalid:
         if layout.fallback_encoding is None:
-            raise
+            return block.decode().encode()  # raises an error with the position
         state.uses_fallback_encoding = True
         return block.decode(layout.fallback_encoding).encode()
     return block.removeprefix(codecs.BOM_UTF8)

@@ -171,7 +171,8 @@ class TypeInference:
         allowed = self._list_candidate_value_formats(role)
         numbers = _try_parse_plain_numbers(column) if PLAIN in allowed else None
         if numbers is None:
-            probe = self._replace_missing_markers_with_null(name, column[: formats.PROBE_ROWS]).drop_null()
+            spread = column[:: 1 + len(column) // formats.PROBE_ROWS**2]
+            probe = self._replace_missing_markers_with_null(name, spread).drop_null()
             if len(probe) and all(parse_values(probe, each) is None for each in allowed):
                 return ColumnTypeCandidates({}, True, quoted)
         texts = (self._replace_missing_markers_with_null(name, column) if numbers is None else column).drop_null()
