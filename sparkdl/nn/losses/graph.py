@@ -52,6 +52,7 @@ class GraphLoss(Loss):
         class_names: The names of the classes, if there is one class per position.
         is_sum: Whether a step follows the gradient of the sum over its minibatch. The reported loss is still a mean.
         has_choices: Whether K probabilities are followed by the one-hot class, which need not be the most probable.
+        trims_padding: Whether the graph gets the lists of each length separately, because padding would change it.
     """
 
     graph: Layer
@@ -66,6 +67,7 @@ class GraphLoss(Loss):
     class_names: tuple[str, ...] = field(default=(), kw_only=True)
     is_sum: bool = field(default=False, kw_only=True)
     has_choices: bool = field(default=False, kw_only=True)
+    trims_padding: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -94,7 +96,18 @@ class GraphLoss(Loss):
         # A loss gets no generator. Its arguments change with every step, and are the same after resuming.
         is_random = self._graph._is_random_in_evaluation
         rng = np.random.default_rng([zlib.crc32(a.tobytes()) for a in (z, y)]) if is_random else None
-        return self._differentiate(z, y, w, rng)
+        if not self.trims_padding:
+            return self._differentiate(z, y, w, rng)
+        y = self._shape_targets(y, z)
+        w = resolve_sample_weights(w, len(z))
+        lengths = ((y != LABEL_PADDING) * np.arange(1, y.shape[1] + 1)).max(axis=1, initial=0)
+        total, weight, dz = 0.0, 0.0, np.zeros_like(z)
+        for n in np.unique(lengths[lengths > 0]):
+            rows = lengths == n
+            part, share, dz[rows, :n] = self._differentiate(z[rows, :n], y[rows, :n], w[rows], rng)
+            total += part
+            weight += share
+        return total, weight, dz
 
     def _differentiate(
         self, z: Array, y: Array, w: Array | None, rng: np.random.Generator | None

@@ -9,7 +9,7 @@ import numpy as np
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.nn.losses.graph import GraphLoss
-from sparkdl.nn.operators.packing import join_outputs
+from sparkdl.nn.operators.packing import infer_joined_shape, join_outputs
 
 ROWS = 4
 LOGITS = (8.0, 2.0, -2.0)  # of the true label: certain, right and wrong
@@ -41,6 +41,24 @@ def takes_binary_logits(loss: GraphLoss) -> bool:
     certain, right, wrong = (_evaluate(loss, logit * (2 * y - 1), y) for logit in LOGITS)
     shifted = _evaluate(loss, LOGITS[1] * (2 * y - 1) + LOGITS[0], y)
     return certain <= right < min(wrong, shifted - 1e-6)
+
+
+def depends_on_padding(loss: GraphLoss) -> bool:
+    """Return whether the loss of lists changes, or fails, if they are padded."""
+    length, *rest = infer_joined_shape(loss._graph.inputs[:-1])
+    z = np.random.default_rng(0).uniform(*sorted(PROBABILITIES), (ROWS, 2 * length, *rest))
+    y = np.indices((ROWS, length)).sum(0) % 2.0
+
+    def evaluate(scores: Array) -> float:
+        try:
+            with use_numpy_in_thread(), np.errstate(all="ignore"):
+                total, weight, _ = loss(scores, y, None)
+        except (IndexError, ValueError):
+            return math.nan
+        return total / (weight or 1)
+
+    plain = evaluate(z[:, :length])
+    return math.isfinite(plain) and not math.isclose(plain, evaluate(z), rel_tol=1e-6)
 
 
 def _evaluate(loss: GraphLoss, scores: Array, y: Array) -> float:

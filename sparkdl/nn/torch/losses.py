@@ -24,6 +24,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.graph import GraphLoss, Link
+from sparkdl.nn.losses.graph_probing import depends_on_padding
 from sparkdl.nn.losses.probing import ROWS, Targets, draw_outputs, takes_class_indices
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.torch.assembly import import_module
@@ -311,7 +312,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
 
     is_binary = targets.are_binary and not has_classes
     is_fixed = all(axis is None for axis in targets.varying_axes)
-    return GraphLoss(
+    loss = GraphLoss(
         _export(function, compute, tensors, Argument("", tuple(y.shape[1:]), name_dtype(y.dtype)), targets),
         tuple(y.shape[1:]),
         target="classes" if has_classes else "values",
@@ -321,6 +322,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
         is_batch_mean=not value.ndim,
         is_sum=is_sum,
     )
+    return replace(loss, trims_padding=loss.pads_targets and depends_on_padding(loss))
 
 
 def _list_target_shapes(shape: Shape, out_shape: Shape, has_classes: bool, are_masks: bool) -> list[Shape]:
