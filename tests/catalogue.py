@@ -901,6 +901,18 @@ LOSSES = [
     ),
     LossCase("standardized-members", nn.MemberMean(nn.Standardized(nn.MAE(), (5.0,), (2.0,))), (4, 1), _values()),
     LossCase("joint-weights", nn.Joint((nn.Hinge(), nn.MAE()), ((4,), (2,)), (0.5, 2.0)), (6,), _label_and_values),
+    LossCase(
+        "multi_task",
+        nn.MultiTask(
+            (nn.SoftmaxCrossEntropy(), nn.MSE(), nn.Huber()),
+            (1.0, 2.0, 0.5),
+            names=("plan", "age", "price"),
+            widths=(4, 1, 1),
+            units=(1.0, 1.0, 3.0),
+        ),
+        (6,),
+        _label_and_values,
+    ),
 ]
 
 OPTIMIZERS = [

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._base.text import match_name
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data.source.frames import is_instance
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (
@@ -54,6 +54,12 @@ def merge_keywords(spec: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
     options = dict(spec or {}) if resolved is None else resolved.to_dict()
     if options.get("target") == "values":
         options.setdefault("task", "regression")
+    if isinstance(tasks := keywords.get("task", options.get("task")), Mapping):
+        require_agreement("task", tasks, "spec", options.get("label_tasks", tasks))
+        options["label_tasks"] = tasks
+        if isinstance(options.get("task"), Mapping):
+            require_agreement("task", tasks, "spec", options.pop("task"))
+        keywords = {"label": options.get("label") or list(tasks), **keywords, "task": MULTITASK}
     for name, value in keywords.items():
         is_column = is_instance(value, "pandas", "Series") or is_instance(value, "pyspark.sql", "Column")
         if is_column or (name == "label" and isinstance(value, np.ndarray)):

@@ -43,7 +43,7 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
     )
     parser.add_argument(
         "--task",
-        choices=("classification", "regression", "multilabel", SEGMENTATION, TAGGING, *UNLABELED_TASKS),
+        choices=("classification", "regression", "multilabel", "multitask", SEGMENTATION, TAGGING, *UNLABELED_TASKS),
         help=f"default: inferred from the label; {', '.join(UNLABELED_TASKS)} need no label",
     )
     add_reader_options(parser)

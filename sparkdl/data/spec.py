@@ -33,6 +33,7 @@ TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
 TAGGING = "tagging"  # the task whose labels are lists, with one class per step
 GENERATION = "generation"  # the task whose labels are the answers of a language model
+MULTITASK = "multitask"  # the task whose label columns each have their own task
 MIN_STORED_ROWS = 3  # a category or a label sum of fewer rows would reveal those rows
 SCALING = ("scale", "standardize", "mean", "std")
 OMITTABLE = (
@@ -95,8 +96,9 @@ class DataSpec:
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
             dict is short for these `arguments` and all their columns.
-        label: Target column, or several numeric or boolean columns. Required for training and evaluation,
-            unless the task needs none.
+        label: Target column, or several. Required for training and evaluation, unless the task needs none.
+        label_tasks: For the task "multitask", "classification" or "regression" by label. `fit` infers the others.
+        label_classes: For the task "multitask", the order of each label's classes. `fit` adds those that it finds.
         label_unit: The unit or currency of a regression target that is text, such as "$". `fit` detects it.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags.
@@ -106,6 +108,7 @@ class DataSpec:
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "tagging",
             "text_pairs", "generation", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It
             selects the default loss. If a loss implies a task, that task overrides "classification" and "regression".
+            A dict is short for "multitask" with these `label_tasks`, whose keys are also the default `label`.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -187,6 +190,8 @@ class DataSpec:
 
     features: tuple[str, ...]
     label: str | tuple[str, ...] | None = None
+    label_tasks: Mapping[str, str] = field(default_factory=dict, hash=False, kw_only=True)
+    label_classes: Mapping[str, tuple[bool | int | str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
     label_unit: str = field(default="", kw_only=True)
     tags: tuple[int | str, ...] = field(default=(), kw_only=True)
     tag_names: tuple[str, ...] = field(default=(), kw_only=True)
@@ -231,7 +236,7 @@ class DataSpec:
     period_statistics: bool | None = field(default=None, kw_only=True)
     statistics_budget_mb: float = field(default=OverridableDefaultFloat(256.0), kw_only=True)
     defaults_version: int | None = field(default=None, kw_only=True)
-    task: str | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
+    task: str | Mapping[str, str] | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The loss whose domain decides which labels are invalid. Training and scoring set it, and it is not saved.
     _loss: _RestrictedLoss | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
@@ -258,6 +263,7 @@ class DataSpec:
     def __post_init__(self) -> None:
         self._normalize_module_arguments()
         self._coerce_arguments()
+        self._normalize_label_tasks()
         self._normalize_label_and_tags()
         for name, value, allowed in (
             ("target", self.target, ("classes", "values")),
@@ -342,6 +348,7 @@ class DataSpec:
             SEGMENTATION,
             TAGGING,
             GENERATION,
+            MULTITASK,
         ):  # these names select a label kind
             raise ConfigError(
                 f"{self.task_name!r} is the name of a built-in task. Give {type(task).__name__} another name."
@@ -476,6 +483,17 @@ class DataSpec:
         for name in ("weight", "valid_column", "valid_time"):
             if not isinstance(value := getattr(self, name), str | None):
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
+
+    def _normalize_label_tasks(self) -> None:
+        """Move a dict in `task` to `label_tasks`, and validate it."""
+        tasks: Any = self.task if isinstance(self.task, Mapping) else self.label_tasks
+        if not isinstance(tasks, Mapping) or not all(task in [*TARGETS] for task in tasks.values()):
+            raise ConfigError(f'The task of each label must be "classification" or "regression"; got {tasks!r}.')
+        if tasks is self.task or (tasks and self.task is None and self.label):
+            object.__setattr__(self, "task", MULTITASK)
+            object.__setattr__(self, "label", self.label or tuple(tasks))
+        object.__setattr__(self, "label_tasks", dict(tasks))
+        object.__setattr__(self, "label_classes", {name: _to_tuple(v) for name, v in self.label_classes.items()})
 
     def _normalize_label_and_tags(self) -> None:
         """Validate the label columns and the multi-label classes (`tags`). Unwrap a one-element list of columns."""
@@ -674,6 +692,8 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         "palette",
         "lenient",
         "label_unit",
+        "label_tasks",
+        "label_classes",
         "tag_names",
         "valid_time",
     )

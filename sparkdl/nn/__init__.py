@@ -91,6 +91,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.losses.graph import GraphLoss
     from sparkdl.nn.losses.joint import Joint, Reconstruction
     from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
+    from sparkdl.nn.losses.multitask import MultiTask
     from sparkdl.nn.losses.pixels import PerPixel, PerStep
     from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
     from sparkdl.nn.losses.sampled_softmax import SampledSoftmax
@@ -195,6 +196,7 @@ __all__ = [
     "Members",
     "Model",
     "MultiHeadAttention",
+    "MultiTask",
     "NextItem",
     "Node",
     "Ones",

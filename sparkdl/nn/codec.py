@@ -120,6 +120,7 @@ LAYERS = _register(
 )
 LOSSES = _register(
     "losses.joint:Joint",
+    "losses.multitask:MultiTask",
     "losses.joint:Reconstruction",
     "losses.basic:BinaryCrossEntropy",
     "losses.basic:Huber",

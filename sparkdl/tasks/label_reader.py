@@ -19,6 +19,7 @@ from sparkdl.tasks.base import Task
 FEATURE = "__sparkdl_feature"  # a placeholder, because the converter of labeled rows needs one
 LABEL_SETTINGS = (
     "label",
+    "label_classes",
     "label_unit",
     "tags",
     "spaced_tags",

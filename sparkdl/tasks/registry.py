@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from sparkdl._base.lazy import LazyRegistry
 from sparkdl._base.text import format_suggestion
 from sparkdl.data import DataInfo
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import FunctionLoss, GraphLoss, InBatchContrastive, Loss
 from sparkdl.tasks._quantile import QuantileRegression
@@ -62,7 +62,8 @@ MULTILABEL = MultiLabel()
 REGRESSION = Regression()
 # The first of these that accepts a model's loss is its task, so saved models need no name for them.
 IMPLIED_BY_LOSS = (CLASSIFICATION, MULTILABEL, QuantileRegression(), REGRESSION)
-TASKS = LazyRegistry[Task]({app.name: app.path for app in APPLICATIONS} | {task.name: task for task in IMPLIED_BY_LOSS})
+_PATHS = {app.name: app.path for app in APPLICATIONS} | {MULTITASK: "sparkdl.tasks.multitask:SEVERAL_LABELS"}
+TASKS = LazyRegistry[Task](_PATHS | {task.name: task for task in IMPLIED_BY_LOSS})
 BUILT_IN = frozenset(TASKS)
 NETWORK_TASKS = LazyRegistry[NetworkTask]({app.network: app.path for app in APPLICATIONS if app.network})
 HISTORY_TASKS: LazyRegistry[HistoryTask[Any]] = LazyRegistry({a.section: a.path for a in APPLICATIONS if a.section})

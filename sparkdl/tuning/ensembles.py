@@ -76,6 +76,7 @@ def have_same_data_encoding(a: DataInfo, b: DataInfo) -> bool:
     same = (a.shape, a.target_shape, a.labels, a.spec.features) == (b.shape, b.target_shape, b.labels, b.spec.features)
     if a.spec.tags != b.spec.tags or (len(a.spec.label_columns) > 1 and a.spec.label != b.spec.label):
         return False
+    same = same and a.spec.label_classes == b.spec.label_classes
     return same and _describe_encoding(a) == _describe_encoding(b)
 
 

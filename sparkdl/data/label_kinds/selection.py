@@ -6,12 +6,14 @@ from sparkdl.data.label_kinds.answers import Answers
 from sparkdl.data.label_kinds.base import LabelKind, LabelProfile
 from sparkdl.data.label_kinds.classes import Classes
 from sparkdl.data.label_kinds.masks import Masks
+from sparkdl.data.label_kinds.mixed import Mixed
 from sparkdl.data.label_kinds.numbers import Numbers
 from sparkdl.data.label_kinds.steps import Steps
 from sparkdl.data.label_kinds.tag_sets import TagSets
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import MULTITASK, DataSpec
 
 CLASSES = Classes()
+MIXED = Mixed()
 NUMBERS = Numbers()
 TAG_SETS = TagSets()
 # The kinds that have their own task, in the order in which they are asked to match a profile.
@@ -22,6 +24,8 @@ def get_label_kind(spec: DataSpec) -> LabelKind:
     """Return the `LabelKind` that handles the label of a data spec."""
     if kind := KINDS_BY_TASK.get(spec.task_name):
         return kind
+    if spec.task_name == MULTITASK:
+        return MIXED
     if spec._target_maker is not None:
         return NUMBERS
     if spec.tags:

@@ -38,6 +38,7 @@ from sparkdl.fitting.arguments.torch.lightning import CONFIGURED, follow_lightni
 from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.defaults.negatives import can_share_negatives
 from sparkdl.fitting.guesses.label_reading import add_detected_task, resolve_label
+from sparkdl.fitting.guesses.several_labels import resolve_several_labels
 from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.recipes.base import Recipe
@@ -160,6 +161,8 @@ def resolve_arguments(
         decisions.append(Decision(full_tuning.SOURCE, flatten_network(settings.net)))
     if not knows_task and weights is None:
         data_spec = add_detected_task(data, data_spec, settings.loss, name_network(settings.net), plan)
+    data_spec, own_loss = resolve_several_labels(data, data_spec, settings.loss, settings.net, plan)
+    settings = replace(settings, loss=own_loss)
     data_spec, position_loss, default_net = resolve_label(data, data_spec, settings.loss, settings.net)
     if default_net is not None:
         net = default_net if is_default else settings.net

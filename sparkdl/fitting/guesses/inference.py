@@ -18,7 +18,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, 
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.label_checks import suggest_other_task
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
@@ -35,8 +35,9 @@ from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 from sparkdl.fitting.guesses.reading import sample_and_profile
 from sparkdl.fitting.guesses.row_ids import list_row_ids
 from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.fitting.guesses.several_labels import needs_own_tasks
 from sparkdl.tasks import Task
-from sparkdl.tasks.registry import CLASSIFICATION, takes_classes
+from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION, takes_classes
 
 log = logging.getLogger(__name__)
 
@@ -62,11 +63,18 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
         open_columns = (each for each in columns if each.name not in (*given.declared, *given.stored_features))
         given = given._replace(row_ids=list_row_ids(open_columns, sample, source))
     task, is_declared = None, False
-    if given.label_kind is None and given.unlabeled_task is None:
+    # The loss, a module or a resumed run may have decided what several labels mean.
+    may_be_mixed = given.task in (None, REGRESSION.name) and not (given.reads_label_lists or given.resumed_features)
+    is_mixed = MULTITASK in (given.task, given.resumed_task)
+    is_mixed = is_mixed or (may_be_mixed and needs_own_tasks(source, sample, spec, given))
+    if given.label_kind is None and given.unlabeled_task is None and not is_mixed:
         task, is_declared = _infer_task(source, sample, columns, spec, given)
     config = _report(choose(columns, task, data, given))
     if is_declared:
         config = replace(config, task=CLASSIFICATION.name)
+    if is_mixed:
+        tasks = {"label_tasks": dict.fromkeys(spec.label_columns, given.task)} if given.task == REGRESSION.name else {}
+        config = replace(config, task=MULTITASK, options={**config.options, **tasks})
     profiles = {column.name: column for column in columns if column.name in config.features}
     is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
     return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled=is_scaled)

@@ -55,6 +55,7 @@ class Selection(NamedTuple):
         declared: The columns that `data.columns`, `data.ambiguous` or `data.text` names.
         stored_features: The features of the checkpoint or the model that the fit starts from.
         stored_images: Those of them that have the kind "image".
+        skips_invalid: Whether `data.handle_invalid` is "skip".
         row_ids: The columns that only identify rows.
     """
 
@@ -86,6 +87,7 @@ class Selection(NamedTuple):
     declared: Sequence[str] = ()
     stored_features: Sequence[str] = ()
     stored_images: Sequence[str] = ()
+    skips_invalid: bool = False
     row_ids: Sequence[str] = ()
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
@@ -95,6 +97,7 @@ class Selection(NamedTuple):
             has_image_options=options.get("image", "none") != "none",
             has_columns=bool(options.get("columns")),
             declared=[name for key in ("columns", "ambiguous", "text") for name in options.get(key) or ()],
+            skips_invalid=options.get("handle_invalid") == "skip",
             has_scaling=not options.keys().isdisjoint(SCALING),
             has_split=self.has_split or not options.keys().isdisjoint(SPLIT_KEYS),
             reads_label_lists=self.reads_label_lists or bool(options.get("tags")),

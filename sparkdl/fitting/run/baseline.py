@@ -96,8 +96,9 @@ def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
     def convert(z: Array) -> Array:
         return np.asarray(loss.to_predictions(expand(z))[0])
 
+    unit = np.abs(convert(np.ones(shape)) - convert(np.zeros(shape)))
+
     def matches(z: Array) -> bool:
-        unit = np.abs(convert(np.ones(shape)) - convert(np.zeros(shape)))
         return bool((np.abs(convert(z) - target) <= 1e-7 * np.abs(target) + 1e-9 * unit).all())
 
     # Equal probabilities are also their own logits, but a loss such as NLLLoss needs their logarithms.
@@ -111,4 +112,5 @@ def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
         is_below = convert(middle) < target
         low = np.where(is_below, middle, low)
         high = np.where(is_below, high, middle)
-    return expand(high) if matches(high) else None
+    # A softmax among other outputs is not elementwise, and ignores a common shift.
+    return next((expand(z) for z in (high, np.where(unit == 0, np.log(target), high)) if matches(z)), None)

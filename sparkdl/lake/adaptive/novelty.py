@@ -48,6 +48,10 @@ def find_novelty(model: TrainedModel, rows: pa.Table, given: DataSpec) -> Novelt
     least = max(MIN_ROWS, MIN_SHARE * len(rows))
     if model.data.spec.tags and not given.tags and _count_new_tags(rows, model.data.spec) >= least:
         return Novelty(misfit=f"{given.label_name} has a new tag")
+    for i, name in enumerate(model.data.spec.label_columns):
+        classes = model.data.spec.label_classes.get(name)
+        if encoded is not None and classes and (encoded.rows.y[:, i] == len(classes)).sum() >= least:
+            return Novelty(misfit=f"{name} has a new class")
     if encoded is None or not model.data.classes:
         return Novelty()
     _, is_known = scorer.bound_task.encode_targets(encoded.rows.y, scorer.data)

@@ -84,6 +84,8 @@ def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
     if isinstance(kind, ArrayType | UserDefinedType) or is_stored_vector:
         values = column.getField("values") if is_stored_vector else _unwrap_vector(rows, name)
         return rows.withColumn(VALUES, values.cast("array<double>"))
+    if isinstance(kind, StructType) and (doubles := [f.name for f in kind if isinstance(f.dataType, DoubleType)]):
+        return rows.withColumn(VALUES, F.when(column.isNotNull(), F.array(*map(column.getField, doubles))))
     return rows
 
 

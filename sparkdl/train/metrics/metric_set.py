@@ -26,10 +26,12 @@ from sparkdl.nn import (
     TokenMean,
 )
 from sparkdl.nn.losses.graph import has_choices
+from sparkdl.nn.losses.multitask import list_heads
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.train.metrics._matching import MatchAccuracy
+from sparkdl.train.metrics._per_label import bind_to_labels
 from sparkdl.train.metrics._perplexity import Perplexity
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
@@ -208,6 +210,8 @@ class MetricSet:
                 f"{type(self.loss).__name__} supports no metrics: its outputs are not predictions of the targets. "
                 "Remove the metrics."
             )
+        if list_heads(self.loss):  # `bind_to_labels` has checked each label's metrics
+            return
         for metric in self.metrics:
             lacks_tags = isinstance(metric, EntityF1) and not getattr(self.loss, "tags", ())
             pairs = OWN_METRICS.items()
@@ -398,7 +402,7 @@ class MetricSet:
     @cached_property
     def _needs_float64(self) -> bool:
         """Whether a metric takes log(1 - p) of a sigmoid output, which float32 rounds to log(0)."""
-        return any(
+        return bool(list_heads(self.loss)) or any(
             isinstance(metric, LogLoss | AUC) and self._get_prediction_shape(metric) == (1,) for metric in self.metrics
         )
 
@@ -462,6 +466,8 @@ class MetricSet:
     @cached_property
     def _reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
         """A tuple (name, metric, output index) for each reported value. An index of None means all outputs."""
+        if heads := list_heads(self.loss):
+            return [(name, bound, None) for metric in self.metrics for name, bound in bind_to_labels(metric, heads)]
         entries = list[tuple[str, Metric, int | None]]()
         for metric in self.metrics:
             if not isinstance(metric, FunctionMetric):

@@ -287,7 +287,9 @@ def _adapt_to_graph(
     predictions = loss and loss.infer_prediction_shape(graph.out_shape(graph.in_shape))
     is_binary = predicts_probabilities(loss) and math.prod(predictions or ()) == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
-    spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
+    # The outputs keep their units, but the scales of several labels balance their losses.
+    has_scales = spec.standardize_target and bool(spec.label_tasks)
+    spec = replace(spec, standardize_target=has_scales, arguments={})  # the graph has bound the columns
     record = get_import_record(settings.net)
     if (imported or record) and settings.training.dtype == "float32":
         spec = keep_integers(spec, features, graph, record is not None and record.needs_exact_integers)

@@ -1,0 +1,116 @@
+"""Inference of the task of each of several label columns, and of their classes."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data.label_kinds.mixed import merge_classes
+from sparkdl.data.source.base import Source
+from sparkdl.data.spec import MULTITASK, DataSpec
+from sparkdl.data.text_labels import split_numbers_and_words
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.guesses.labels import collect_distinct
+from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.fitting.guesses.stored import read_resumed_settings
+from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
+from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION, TASKS, is_fallback_loss, rules_out_classes
+
+MAX_CLASSES = 1_000
+
+
+def needs_own_tasks(source: Source, sample: pa.Table, spec: DataSpec, given: Selection | None = None) -> bool:
+    """Return whether several labels need the task "multitask", because they differ in kind or some are missing.
+
+    Missing labels count only for a configuration that is being inferred, with the settings `given`. In a written one,
+    they would change the task from one run to the next.
+    """
+    columns = [sample[name] for name in spec.label_columns]
+    types = [get_logical_type(column.type) for column in columns]
+    if len(columns) < 2 or not all(is_number(each) or is_text(each) or pa.types.is_null(each) for each in types):
+        return False
+    has_nulls = any(True in column.is_null(nan_is_null=True).to_pylist() for column in columns)
+    if has_nulls and given and not given.skips_invalid:
+        return True
+    if given and given.task:
+        return False
+    tasks = (_infer_task(source, name, column) for name, column in zip(spec.label_columns, columns, strict=True))
+    return any(map(is_text, types)) or len(set(tasks)) > 1
+
+
+def resolve_several_labels(
+    source: Source, spec: DataSpec, loss: Any, net: Any, plan: CheckpointPlan | None
+) -> tuple[DataSpec, Any]:
+    """Return the spec with each label's task and classes, and the loss, if the task is or should be "multitask".
+
+    Raises:
+        ConfigError: If the tasks do not match the labels.
+        DataError: If a label has no values, too few classes or too many.
+    """
+    names = spec.label_columns
+    has_no_loss = loss is None or is_fallback_loss(loss)
+    is_open = has_no_loss and spec.task_name is None and not rules_out_classes(spec) and len(names) > 1
+    if is_open:  # a resumed run keeps its task
+        resumed = read_resumed_settings(plan)
+        is_open = not _takes_labels(net, spec) and (not resumed or resumed.get("data.task") == MULTITASK)
+    if source.data is None or not (is_open or spec.task_name == MULTITASK):
+        return spec, loss
+    if len(names) < 2 or not spec.label_tasks.keys() <= {*names}:
+        raise ConfigError(
+            f"A task per label needs several label columns that include its keys; got the labels {list(names)} and "
+            f"tasks for {list(spec.label_tasks)}. Correct data.label or data.task."
+        )
+    source = source.select(spec, names=names)
+    if len(source.get_fields(names)) < len(names):  # reported when the rows are read
+        return spec, loss
+    sample = source.read_sample(names)
+    if is_open and not needs_own_tasks(source, sample, spec):
+        return spec, loss
+    tasks = {name: spec.label_tasks.get(name) or _infer_task(source, name, sample[name]) for name in names}
+    classes = {name: _collect_classes(source, spec, name) for name in names if tasks[name] == CLASSIFICATION.name}
+    spec = replace(spec, task=MULTITASK, label_tasks=tasks, label_classes=classes)
+    return spec, TASKS[MULTITASK].default_loss if has_no_loss else loss
+
+
+def _takes_labels(net: Any, spec: DataSpec) -> bool:
+    """Return whether the network is a PyTorch module that computes its own loss."""
+    arguments = inspect.signature(net.forward).parameters.keys() if is_torch_module(net) else set()
+    return is_lightning_module(net) or "labels" in arguments or arguments >= {*spec.label_columns}
+
+
+def _infer_task(source: Source, name: str, sample: pa.ChunkedArray) -> str:
+    """Booleans, 0 and 1, and words are classes. Other numbers are amounts, also if they are written as text."""
+    kind = get_logical_type(sample.type)
+    values = {value for value in sample.drop_null().to_pylist() if value == value}
+    if is_text(kind):
+        numbers, _ = split_numbers_and_words(values) or ((), ())
+        are_classes = {*numbers} <= {0, 1}
+    elif values <= {0, 1} and not pa.types.is_boolean(kind):  # the other rows may hold more
+        are_classes = all(v in (0, 1) or v != v for v in collect_distinct(source.iterate_distinct([name], 4), 4))
+    else:
+        are_classes = values <= {0, 1}
+    return CLASSIFICATION.name if are_classes else REGRESSION.name
+
+
+def _collect_classes(source: Source, spec: DataSpec, name: str) -> tuple[Any, ...]:
+    """Return the classes in the spec, followed by the further ones in all rows."""
+    found = collect_distinct(source.iterate_distinct([name], MAX_CLASSES + 1), MAX_CLASSES + 1)
+    values = {value.strip() if isinstance(value, str) else value for value in found if value == value}
+    values -= {"", *spec.missing}
+    if not all(isinstance(value, str | bool) for value in values):
+        values = {int(v) for v in values} if all(float(v).is_integer() for v in values) else {*map(str, values)}
+    if values and values <= {0, 1}:
+        values = {*map(type(min(values)), (0, 1))}
+    classes = merge_classes(spec.label_classes.get(name, ()), tuple(sorted(values)))
+    if not 2 <= len(classes) <= MAX_CLASSES:
+        count = f"more than {MAX_CLASSES:,}" if len(classes) > MAX_CLASSES else len(classes)
+        raise DataError(
+            f"The label {name!r} must have 2 to {MAX_CLASSES:,} classes; got {count}. Remove it from the labels, or "
+            f'set task={{"{name}": "regression"}} if it holds amounts.'
+        )
+    return classes

@@ -1,0 +1,174 @@
+"""Several labels of different kinds, which share one network."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._base.typing import Array, Label, Shape
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import MULTITASK
+from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, SoftmaxCrossEntropy, Standardized
+from sparkdl.nn.losses.multitask import Head, MultiTask, list_heads
+from sparkdl.nn.losses.standardized import has_affine_output, replace_innermost_loss, unwrap_loss
+from sparkdl.tasks.base import Task
+from sparkdl.tasks.classification import expand_binary_probabilities
+from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.train.metrics import AUC, Accuracy, LogLoss, MeanAbsoluteError, MeanSquaredError, Metric
+from sparkdl.train.metrics._per_label import LossRatio
+
+PRIOR_WEIGHT = 1e-9  # of each class in the baseline, which keeps the loss of an absent class finite
+
+
+class SeveralLabels(Task):
+    """Predicts a number or class probabilities for each label column. Two classes share one output."""
+
+    name = MULTITASK
+    default_loss = MultiTask()
+    primary_metric = LossRatio()
+
+    def accepts_loss(self, loss: Loss) -> bool:
+        return isinstance(unwrap_loss(loss), MultiTask)
+
+    def count_outputs(self, loss: Loss, data: DataInfo) -> int:
+        return sum(map(_count_outputs, _list_classes(data)))
+
+    def count_classes(self, data: DataInfo) -> int:
+        return max(map(len, _list_classes(data)))
+
+    def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
+        given = cast(MultiTask, unwrap_loss(loss))
+        names = data.spec.label_columns
+        if not {len(given.losses), len(given.weights)} <= {0, len(names)}:
+            raise InvalidValueError(f"MultiTask needs one loss and weight for each of {list(names)}; got {given}.")
+        losses = list(map(_choose_loss, names, _list_classes(data), given.losses or [None] * len(names)))
+        units = [1.0] * len(names)
+        for i, classes in enumerate(_list_classes(data)):
+            if data.target_scale is not None and not classes:
+                scaled = Standardized(losses[i], *(part[i : i + 1] for part in data.target_scale))
+                if has_affine_output(net):
+                    losses[i] = scaled
+                else:  # the outputs keep the label's unit
+                    units[i] = scaled.unit
+        widths = list(map(_count_outputs, _list_classes(data)))
+        inner = replace(given, losses=losses, names=names, widths=widths, units=units)
+        return replace_innermost_loss(loss, inner), data
+
+    def choose_metrics(self, loss: Loss) -> tuple[Metric, ...]:
+        return (self.primary_metric,)
+
+    def choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
+        sizes = {*map(len, _list_classes(data))}
+        suits = {Accuracy(): any(sizes), LogLoss(): any(sizes), AUC(): 2 in sizes}
+        suits |= dict.fromkeys((MeanSquaredError(), MeanAbsoluteError()), 0 in sizes)
+        return (*filter(suits.get, suits), self.primary_metric)
+
+    def select_stored_metrics(self, metrics: tuple[Metric, ...]) -> tuple[Metric, ...]:
+        return tuple(metric for metric in metrics if metric != self.primary_metric)
+
+    def restore_metrics(self, stored: tuple[Metric, ...], loss: Loss) -> tuple[Metric, ...]:
+        return (*stored, self.primary_metric)
+
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        labels = tuple(zip(list_heads(loss), _list_classes(data), strict=True))
+        targets = tuple(name for head, classes in labels for name in _name_outputs(head.name, classes))
+        return _LabelsDecoder(shape, targets=targets, heads=labels)
+
+    def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
+        parts = []
+        for head in list_heads(loss):
+            rows = head.find_known(y)
+            if head.classes:
+                sizes = np.bincount(y[rows, head.column].astype(np.int64), w[rows], head.classes) + PRIOR_WEIGHT
+                parts.append(sizes[-head.width :] / sizes.sum())
+            else:
+                parts.append([np.average(y[rows, head.column], weights=w[rows]) if rows.any() else 0.0])
+        return np.concatenate(parts)
+
+    def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
+        return y, np.ones(len(y), bool)
+
+    def describe_view(self, data: DataInfo) -> object:
+        return _list_classes(data)
+
+    def build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
+        raise ConfigError(f"Ensembles of the task {self.name!r} need equal member counts. Use such models.")
+
+    def emit_onnx_outputs(self, writer: Any, net: Network, data: DataInfo, x: Any) -> Mapping[str, Any]:
+        raise ConfigError(
+            f"ONNX export does not support the task {self.name!r}, with the labels {data.spec.label_name}. Use "
+            "model.save or MLflow, or train one model per label."
+        )
+
+
+@dataclass(frozen=True)
+class _LabelsDecoder(Decoder):
+    """Outputs a struct with each label's class or number. Its doubles, in order, are the result of `predict`."""
+
+    heads: tuple[tuple[Head, tuple[Label, ...]], ...] = field(kw_only=True)
+
+    def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
+        return {"prediction": self._build_struct(np.zeros((0, *self.shape))).type}
+
+    def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Any]:
+        return {"prediction": self._build_struct(y)}
+
+    def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
+        labels = np.empty((len(y), len(self.heads)), object)
+        for head, classes in self.heads:
+            p = y[:, head.outputs]
+            labels[:, head.column] = np.array(classes, object)[_choose_class(p)] if classes else p[:, 0]
+        labels[np.isnan(y).any(axis=1)] = None
+        return labels
+
+    def _build_struct(self, y: Array) -> pa.StructArray:
+        fields = {}
+        for head, classes in self.heads:
+            p = y[:, head.outputs]
+            if not classes:
+                fields[head.name] = pa.array(p[:, 0], pa.float64())
+                continue
+            fields[head.name] = pa.array(classes, LABEL_TYPES[type(classes[0])]).take(_choose_class(p))
+            fields |= {
+                f"probability_{n}": pa.array(v, pa.float64())
+                for n, v in zip(self.targets[head.outputs], p.T, strict=True)
+            }
+        return pa.StructArray.from_arrays(list(fields.values()), list(fields))
+
+
+def _choose_class(p: Array) -> Array:
+    return np.asarray(expand_binary_probabilities(p).argmax(axis=1))
+
+
+def _choose_loss(name: str, classes: tuple[Label, ...], given: Loss | None) -> Loss:
+    """Return the user's loss of a label, without the scaling of an earlier fit, or else the default."""
+    default = MSE() if not classes else SoftmaxCrossEntropy() if len(classes) > 2 else BinaryCrossEntropy()
+    loss = unwrap_loss(given or default)
+    if (loss.target, loss.from_logits, loss.of_errors) != (default.target, default.from_logits, default.of_errors):
+        raise InvalidValueError(
+            f"The label {name!r} needs a loss like {type(default).__name__}; got {type(loss).__name__}. Replace it."
+        )
+    return loss.with_resolved_class_weights(classes)
+
+
+def _list_classes(data: DataInfo) -> list[tuple[Label, ...]]:
+    """Return the classes of each label, which are () for a number."""
+    return [data.spec.label_classes.get(name, ()) for name in data.spec.label_columns]
+
+
+def _count_outputs(classes: tuple[Label, ...]) -> int:
+    return len(classes) if len(classes) > 2 else 1
+
+
+def _name_outputs(label: str, classes: tuple[Label, ...]) -> list[str]:
+    """Name a label's outputs. The one output of two classes is the probability of the second."""
+    return [label] if classes in ((), (0, 1)) else [f"{label}_{each}" for each in classes[-_count_outputs(classes) :]]
+
+
+SEVERAL_LABELS = SeveralLabels()
