@@ -123,7 +123,8 @@ class ClassRegistry(NamedTuple):
     def _find_registered_name(self, cls: type) -> str | None:
         if cls in (dict, str):
             return None
-        registry = LazyRegistry(self.classes)
+        # A copy would forget what it has imported.
+        registry = self.classes if isinstance(self.classes, LazyRegistry) else LazyRegistry(self.classes)
         return next((name for name, known in registry.data.items() if known is cls), None) or registry.find_name(cls)
 
     def drop_keys_of_replaced_class(
