@@ -10,14 +10,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.decoding import has_match
 from sparkdl.data.io.values import NUMBER_FORMATS, parse_values
 
 NAME = re.compile(
     r"(?i)\W*((grand |overall )?total[es]?( g[eé]n[eé]ral)?|sum(me|a)?|gesamt\w*|totaal|итого|[合总総][計计])\W*"
 )
 SUBTOTAL = r"(?i)\b(sub-?|sous-)?total\b|summe\b|[小合][計计]"
-SUBTOTAL_BYTES = r"(?i)total|summe|\xe8\xa8\x88|\xe8\xae\xa1"  # part of every match of SUBTOTAL, in UTF-8
 NAME_COLUMNS = 3  # the first ones, which may name a subtotal
 MAX_FOOTNOTES = 20
 TOLERANCE = 1e-3  # relative, because the cells of an export are rounded
@@ -57,8 +55,6 @@ def join_cells(rows: pa.Table) -> pa.ChunkedArray:
 
 def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
     """Return the rows with a name such as "North Total", provided that each sums the rows since the previous one."""
-    if not any(has_match(chunk.buffers()[2] or b"", SUBTOTAL_BYTES) for chunk in names.chunks):
-        return []
     distinct = names.unique()
     matches = distinct.filter(pc.match_substring_regex(distinct, SUBTOTAL))
     ends = pc.indices_nonzero(pc.is_in(names, matches)).to_pylist()
