@@ -235,11 +235,21 @@ def test_checksum_matches_numpy(size: int) -> None:
 @pytest.mark.parametrize("win", WINDOWS)
 @pytest.mark.parametrize(
     ("groups", "channels", "outputs", "width"),
-    [(2, 16, 16, 9), (3, 20, 17, 9), (8, 3, 4, 9), (16, 1, 2, 9), (101, 1, 1, 2)],
+    [
+        (2, 16, 16, 9),
+        (3, 20, 17, 9),
+        (8, 3, 4, 9),
+        (16, 1, 2, 9),
+        (13, 8, 8, 9),
+        (2, 3, 40, 9),
+        (12, 1, 1, 9),
+        (101, 1, 1, 2),
+    ],
 )
 def test_grouped_and_narrow_depthwise_convolutions_match_numpy(
-    groups: int, channels: int, outputs: int, width: int, win: Window, dtype: str
+    groups: int, channels: int, outputs: int, width: int, win: Window, dtype: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("sparkdl.ops.fast.grouped.BLOCK_ELEMENTS", 3000)  # whole images if narrow, and else some rows
     rng = np.random.default_rng(0)
     size = (7, max(width, win.kernel[1]))
     x = rng.standard_normal((3, *size, groups * channels)).astype(dtype)

@@ -9,11 +9,12 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.containers.fusion import _ActivatedBatchNorm, _GELUInPlace, _ReLUInPlace
 from sparkdl.nn.layer import Ctx, Layer, Params
 from sparkdl.nn.layers.activation import GELU, ReLU, Sigmoid, SiLU
@@ -35,7 +36,7 @@ from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.int8_conv import conv2d_int8
 from sparkdl.ops.window import Window
 
-MIN_PACKED_FILTERS = 8  # with fewer, the direct algorithm fills its vectors with several pixels
+MIN_PACKED_FILTERS = 8  # per group; with fewer, other algorithms fill their vectors with several pixels or groups
 # The activations of epilogues, by operator with its further arguments, or by layer.
 ACTIVATIONS: dict[str, tuple[Any, ...]] = {
     "relu": (("relu",), ("relu_into",), ReLU(), _ReLUInPlace(), _ReLUInPlace(True)),
@@ -102,6 +103,7 @@ class _PackedProduct:
         self._activation = product.activation
         self._bias = np.full(W.shape[-1], product.bias, W.dtype)
         self._kernel = _choose_kernel(product)
+        self._find_window = lru_cache(maxsize=16)(partial(_find_window, conv))
         scale = np.full(W.shape[-1], product.scale, W.dtype)
         if self._kernel == "packed":
             self._W: Any = pack_columns(W.reshape(-1, len(scale)), scale, conv.groups if conv else 1)
@@ -112,8 +114,8 @@ class _PackedProduct:
         if self._is_channels_first and x.ndim == 3:
             return np.asarray(self(x[None], residual)[0])
         x = np.asarray(x.transpose(0, 2, 3, 1) if self._is_channels_first else x, self._bias.dtype)
-        win = POINTWISE if self._conv is None else self._conv._build_sliding_window(x.shape[1:])
-        leading = x.shape[:-1] if self._conv is None else (len(x), *win.out_size((x.shape[1], x.shape[2])))
+        win, size = self._find_window(x.shape[1:]) if self._conv else (POINTWISE, ())
+        leading = (len(x), *size) if self._conv else x.shape[:-1]
         shape = (*leading, len(self._bias))
         addend = residual.transpose(0, 2, 3, 1) if self._is_channels_first and np.ndim(residual) == 4 else residual
         is_fused = residual is None or (np.shape(addend) == shape and addend.dtype == x.dtype)
@@ -133,6 +135,12 @@ class _PackedProduct:
             return depthwise_conv2d(x, W[:, :, 0], win, bias=bias, activation=epilogue.activation)
         assert self._conv is not None
         return apply_epilogue(self._conv.forward({"W": W, "b": bias}, x, Ctx(keep=False))[0], epilogue)
+
+
+def _find_window(conv: Any, shape: Shape) -> tuple[Window, Shape]:
+    """Return a convolution's window and the size of its output, for images of the shape (H, W, C)."""
+    win = conv._build_sliding_window(shape)
+    return win, win.out_size(shape[:2])
 
 
 def _bind_small_product(product: _Product) -> Callable[..., Array]:
@@ -166,7 +174,8 @@ def _choose_kernel(product: _Product) -> str:
     win = conv._build_sliding_window((1, 1, conv.groups))
     has_winograd = winograd.supports_convolution(win, conv.groups) and min(channels, filters) >= MIN_WINOGRAD_CHANNELS
     has_fft = kh * kw >= LARGE_KERNEL and win.stride == (1, 1)
-    return "layer" if has_winograd or has_fft or filters < MIN_PACKED_FILTERS or conv.algorithm != "auto" else "packed"
+    is_narrow = filters < MIN_PACKED_FILTERS * conv.groups
+    return "layer" if has_winograd or has_fft or is_narrow or conv.algorithm != "auto" else "packed"
 
 
 def fuse_products(
