@@ -124,9 +124,15 @@ def _select(condition: Any, a: Any, b: Any) -> Any:
 
 
 def _clip(x: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: Any = None) -> Any:
-    if (low := min if a_min is None else a_min) is not None:
+    low = min if a_min is None else a_min
+    high = max if a_max is None else a_max
+    if all(isinstance(bound, int | float | None) for bound in (low, high)):
+        value = x.value
+        y = np.clip(value, low, high)
+        return record(y, (x, lambda dy: np.where(y == value, dy, 0)))
+    if low is not None:
         x = np.where(x < low, low, x)
-    if (high := max if a_max is None else a_max) is not None:
+    if high is not None:
         x = np.where(x > high, high, x)
     return x
 

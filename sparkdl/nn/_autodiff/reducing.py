@@ -15,7 +15,8 @@ from sparkdl.errors import InvalidTypeError
 from sparkdl.nn._autodiff.traced import REMEDY, RULES, record, record_jointly, stop_gradient
 
 
-def _list_axes(axis: Any, ndim: int) -> Shape:
+def list_axes(axis: Any, ndim: int) -> Shape:
+    """Return the non-negative axes that the `axis` of a reduction stands for."""
     if axis is None:
         return tuple(range(ndim))
     return tuple(a % ndim for a in (axis if isinstance(axis, tuple | list) else (axis,)))
@@ -23,12 +24,12 @@ def _list_axes(axis: Any, ndim: int) -> Shape:
 
 def _keep_axes(shape: Shape, axis: Any) -> Shape:
     """Return the shape of a reduction with `keepdims`."""
-    axes = _list_axes(axis, len(shape))
+    axes = list_axes(axis, len(shape))
     return tuple(1 if i in axes else n for i, n in enumerate(shape))
 
 
 def _count_terms(shape: Shape, axis: Any) -> int:
-    return math.prod(shape[i] for i in _list_axes(axis, len(shape)))
+    return math.prod(shape[i] for i in list_axes(axis, len(shape)))
 
 
 def _sum(x: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False) -> Any:
@@ -62,7 +63,7 @@ def _take_root(x: Any) -> Any:
 
 
 def _norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> Any:
-    if ord not in (None, "fro") and len(_list_axes(axis, x.ndim)) != 1:
+    if ord not in (None, "fro") and len(list_axes(axis, x.ndim)) != 1:
         raise InvalidTypeError(f"Automatic differentiation does not support the matrix norm {ord!r}. {REMEDY}")
     if ord in (None, "fro", 2):
         return _take_root(_sum(np.square(x), axis, keepdims=keepdims))

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import reduce
 from typing import Any
 
 import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidRowError
-from sparkdl.nn._autodiff.traced import assign, pass_through, record, stop_gradient
-from sparkdl.nn.operators.registry import register
+from sparkdl.nn._autodiff.traced import assign, pass_through, record, record_jointly, stop_gradient
+from sparkdl.nn.operators.registry import OPERATORS, register
 from sparkdl.ops.embedding import embed, embed_grad, scatter_columns
 from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad
 
@@ -108,6 +109,28 @@ def _number_elements(x: Any) -> Any:
 @register()
 def _put(x: Any, index: Array, source: Any) -> Any:
     return assign(x.reshape(-1), index, source.reshape(index.shape)).reshape(x.shape)
+
+
+@register()
+def _put_into_view(x: Any, views: Sequence[Sequence[Any]], source: Any) -> Any:
+    """Return a copy of x with `source` in one view. `views` holds the operators, with their arguments, that take it."""
+
+    def take(array: Array) -> Array:
+        return reduce(lambda base, view: OPERATORS[view[0]](base, *view[1:]), views, array)
+
+    def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
+        dx = np.array(dys[0])
+        dsource = np.array(take(dx)).reshape(shape)
+        take(dx)[...] = 0
+        return [dx, dsource]
+
+    value = stop_gradient(x)
+    shape = source.shape
+    if take(value) is value and source.dtype == x.dtype:
+        return source.reshape(x.shape)
+    y = np.array(value)
+    take(y)[...] = stop_gradient(source).reshape(take(y).shape)
+    return record_jointly([y], [x, source], backward)[0] if y.dtype.kind == "f" else y
 
 
 @register()

@@ -40,6 +40,7 @@ RULES: tuple[tuple[Any, tuple[Any, ...]], ...] = (
     (("mul", Y, ("silu", X)), ("gate_by_silu", X, Y)),
     (("gather", ("log_softmax", X, DIM), AXIS, Y), ("gather_log_softmax", X, DIM, AXIS, Y)),
 )
+VIEWS = ("slice", "select", "permute", "transpose")  # they copy nothing, whatever the memory order
 # The operators that batch normalization can apply, and their names among the `FUSED_ACTIVATIONS`.
 ACTIVATIONS = {"hardswish": "hard_swish", "relu6": "relu6", "sigmoid": "sigmoid", "silu": "silu"}
 
@@ -79,7 +80,18 @@ def _replace_step(step: Step, steps: Mapping[str, Step]) -> Step:
     is_exact_gelu = step.operator == "gelu" and step.args[1] != "tanh"
     if is_exact_gelu and (source := steps.get(step.args[0][1:])) and source.operator in NEW_RESULTS:
         return Step(step.name, "gelu_into", step.args[:1])
-    return step
+    return _follow_views(step, steps) if step.operator == "put" else step
+
+
+def _follow_views(put: Step, steps: Mapping[str, Step]) -> Step:
+    """Write to a slice directly, instead of through an index for each of its elements."""
+    views: list[tuple[Any, ...]] = []
+    step = steps.get(put.args[1][1:])
+    while step is not None and step.operator in VIEWS:
+        views.insert(0, (step.operator, *step.args[1:]))
+        step = steps.get(step.args[0][1:])
+    is_view = step is not None and (step.operator, *step.args) == ("number_elements", put.args[0])
+    return Step(put.name, "put_into_view", (put.args[0], tuple(views), put.args[2])) if is_view else put
 
 
 def _match(pattern: Any, value: Any, steps: Mapping[str, Step], found: dict[Slot, Any]) -> bool:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
+from sparkdl.nn._autodiff.reducing import list_axes
 from sparkdl.nn._autodiff.traced import record, stop_gradient
 from sparkdl.nn.operators.registry import OPERATORS, register
 from sparkdl.ops.norm import sum_axes
@@ -46,8 +48,7 @@ def _make_dispersion(function: Any) -> Callable[..., Any]:
 
 
 OPERATORS |= {
-    name: _make_reduction(getattr(np, name))
-    for name in ("all", "amax", "amin", "any", "argmax", "argmin", "prod", "sum")
+    name: _make_reduction(getattr(np, name)) for name in ("all", "amax", "amin", "any", "argmax", "argmin", "prod")
 }
 OPERATORS |= {
     "max": _make_extremum(np.max, np.argmax, np.maximum),
@@ -58,15 +59,18 @@ OPERATORS |= {
 
 
 @register()
-def _mean(x: Any, dim: Dims, keepdim: bool | None) -> Any:
+def _sum(x: Any, dim: Dims, keepdim: bool | None, *, is_mean: bool = False) -> Any:
     axes = _to_axes(x, dim)
     if axes is None or x.dtype.kind != "f" or not x.size:
-        return np.mean(x, axes, keepdims=bool(keepdim))
+        return (np.mean if is_mean else np.sum)(x, axes, keepdims=bool(keepdim))
     shape = x.shape
-    total = sum_axes(stop_gradient(x), tuple(np.arange(x.ndim)[np.ravel(axes)].tolist()))
-    count = x.size // total.size
+    total = sum_axes(stop_gradient(x), list_axes(axes, x.ndim))
+    count = x.size // total.size if is_mean else 1
     y = record(total / count, (x, lambda dy: np.broadcast_to(dy / count, shape)))
     return y if keepdim else y.squeeze(axes)
+
+
+OPERATORS["mean"] = partial(_sum, is_mean=True)
 
 
 @register()
@@ -91,6 +95,11 @@ def _logsumexp(x: Any, dim: Dims, keepdim: bool) -> Any:
 @register()
 def _linalg_vector_norm(x: Any, ord: float | None, dim: Dims, keepdim: bool) -> Any:
     axes = _to_axes(x, dim)
+    if ord in (None, 2) and x.dtype.kind == "f" and x.ndim:
+        value = stop_gradient(x)
+        norm = np.sqrt(sum_axes(value, list_axes(axes, x.ndim), value))
+        y = record(norm, (x, lambda dy: value * (dy / np.where(norm == 0, np.inf, norm))))
+        return y if keepdim else y.squeeze(axes)
     reduced = np.arange(x.ndim) if axes is None else np.atleast_1d(axes) % x.ndim
     kept = [n for axis, n in enumerate(x.shape) if axis not in reduced]
     vectors = np.moveaxis(x, reduced, range(-len(reduced), 0)).reshape(*kept, np.prod(np.take(x.shape, reduced)))

@@ -30,7 +30,8 @@ from sparkdl.ops.norm import Gate
 from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
 ROWS = 16  # rows summed in the dtype of x before the partial sum is added to a float64 total
-MIN_SUMMED, MIN_CHANNELS = 1 << 13, 8  # elements and columns per matrix, below which NumPy's sum is as fast
+MIN_SUMMED, MIN_CHANNELS = 1 << 13, 8  # elements and columns of a matrix, below which NumPy's sum is as fast
+MIN_STACKED = 64  # the same for each matrix of a stack
 AHEAD = 1024  # elements between the current position and the prefetched one
 
 
@@ -46,7 +47,8 @@ def channel_sum(x: Array) -> Any:
 
 def sum_axes(x: Array, axes: Shape, factors: Array | None = None) -> Any:
     """Sum x, or its product with `factors`, over axes that are adjacent in memory and not the innermost."""
-    if x.size < MIN_SUMMED or not axes or not supports_dtypes(x, x if factors is None else factors):
+    least = MIN_SUMMED if 0 in axes else MIN_STACKED
+    if x.size < least or not axes or not supports_dtypes(x, x if factors is None else factors):
         return NotImplemented
     order = sorted(range(x.ndim), key=lambda axis: -x.strides[axis])
     kept = [axis not in axes for axis in order]
@@ -55,7 +57,7 @@ def sum_axes(x: Array, axes: Shape, factors: Array | None = None) -> Any:
     channels = math.prod(dense.shape[first + len(axes) :])
     is_dense = dense.flags.c_contiguous and (factors is None or factors.shape == x.shape)
     groups = math.prod(dense.shape[:first])
-    if not is_dense or not all(kept[first + len(axes) :]) or channels < MIN_CHANNELS or x.size < groups * MIN_SUMMED:
+    if not is_dense or not all(kept[first + len(axes) :]) or channels < MIN_CHANNELS or x.size < groups * least:
         return NotImplemented
     rows = dense.reshape(-1, channels)
     others = rows[:0] if factors is None else np.ascontiguousarray(factors.transpose(order)).reshape(rows.shape)

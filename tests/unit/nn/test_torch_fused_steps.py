@@ -79,7 +79,17 @@ def add_branches(x, weight):
     return (F.silu(left) + right.relu()).sin() + x
 
 
+def update_slices(x, w):
+    y = (x * w).permute(0, 3, 1, 2)
+    y[:, 1:4] += x[..., :3].permute(0, 3, 1, 2).sin()
+    y[..., 0] *= y[..., 1].clone()
+    whole = y[:, :9]
+    whole += w[:, None, None]
+    return y * y
+
+
 FUSED = {
+    "put_into_view": (Function(update_slices, (5,)), (2, 3, 5)),
     "gelu": (Function(gelu), (7,)),
     "gelu_into": (Function(lambda x, w: F.gelu(F.conv2d(x, w)) + x, (4, 4, 1, 1)), (4, 3, 2)),
     "scale_by_rms": (Function(normalize, (24,)), (3, 24)),
@@ -120,6 +130,9 @@ OTHERS = {
     "pointwise filters": (Function(lambda x, w, b: F.conv2d(x, w, b).relu(), (5, 3, 1, 1), (5,)), (3, 2, 4)),
     "strided pointwise filters": (Function(lambda x, w: F.conv1d(x, w, stride=2, padding=1), (5, 3, 1)), (3, 6)),
     "squeeze and excitation": (Function(excite, (19, 1, 1)), (21, 22, 19)),
+    "sums and norms of stacks": (Function(lambda x: x.sum(1) * x.norm(2, 1) + (0 * x).norm(2, 1)), (8, 19)),
+    "an infinite slope outside a clamp": (Function(lambda x: x.clamp(min=0).sqrt() + x.clamp(-1, 0.5)), (9,)),
+    "resampled channels": (Function(lambda x: F.interpolate(F.pad(x, (2, 1, 0, 3), "reflect"), (3, 11))), (8, 4, 5)),
     "an unused part": (Function(lambda x: torch.mul(*x.permute(2, 0, 3, 1).unbind()[::2])), (2, 3, 4)),
     "a GELU's input with another reader": (Function(lambda x, w: F.gelu(z := F.linear(x, w)) * z, (3, 4)), (4,)),
     "hard swish": (Function(lambda x: F.hardswish(4 * x)), (33,)),
