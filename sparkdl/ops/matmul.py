@@ -10,14 +10,16 @@ from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import PRECISIONS, round_to_bfloat16, use_precision, uses_bfloat16
-from sparkdl.ops.norm import ROW_ELEMENTS, merge_pixels_into_rows, tile_channels
+from sparkdl.ops.norm import merge_pixels_into_rows, tile_channels
+
+MANY_ROWS = 256  # from which tiling the bias saves time
 
 
 @dispatch_to("sparkdl.ops.fast.matmul")
 def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = None) -> Array:
     """Compute a @ b + bias for a (..., R, K), b (..., K, C) and bias (C,). `out` must not overlap the inputs."""
     out = np.matmul(_round_operand(a), _round_operand(b), out=out)
-    if bias is not None and out.size > ROW_ELEMENTS and out.flags.c_contiguous:
+    if bias is not None and out.size > MANY_ROWS * out.shape[-1] and out.flags.c_contiguous:
         wide = merge_pixels_into_rows(out)  # NumPy is slow on many short rows
         wide += tile_channels(bias, wide)
     elif bias is not None:

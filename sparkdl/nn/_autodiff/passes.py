@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
 
 import numpy as np
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn._autodiff import elementwise, rearranging, reducing  # noqa: F401 - they register the rules
 from sparkdl.nn._autodiff.tape import Tape
 from sparkdl.nn._autodiff.traced import Traced
@@ -110,7 +111,7 @@ class TracedPass:
 
     def trace_input(self, x: Array) -> Any:
         """Return x, traced if it is a floating-point array."""
-        self._zero_dx = np.broadcast_to(np.zeros((), x.dtype), x.shape)
+        self._zero_dx = _broadcast_zero(x.shape, x.dtype)
         if x.dtype.kind != "f":
             return x
         traced = Traced(x, self._tape)
@@ -147,6 +148,11 @@ class TracedPass:
         if isinstance(dx, LazilyZeroedGradient):
             return dx.get_initialized_array()
         return np.require(self._zero_dx if dx is None else dx, requirements=("C", "W"))
+
+
+@functools.lru_cache(maxsize=64)
+def _broadcast_zero(shape: Shape, dtype: np.dtype[Any]) -> Array:
+    return np.broadcast_to(np.zeros((), dtype), shape)
 
 
 def _find_accumulator(g: MutableMapping[str, Any], path: Path) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -53,10 +54,10 @@ class Traced(NDArrayOperatorsMixin):
         self.index = len(tape.nodes)
         tape.nodes.append(node or Node(value.shape, value.dtype))
 
-    shape = property(lambda self: self.value.shape)
-    ndim = property(lambda self: self.value.ndim)
-    size = property(lambda self: self.value.size)
-    dtype = property(lambda self: self.value.dtype)
+    shape = property(attrgetter("value.shape"))
+    ndim = property(attrgetter("value.ndim"))
+    size = property(attrgetter("value.size"))
+    dtype = property(attrgetter("value.dtype"))
     T = property(lambda self: np.transpose(self))
     mT = property(lambda self: np.swapaxes(self, -1, -2))
 
@@ -148,7 +149,8 @@ class Traced(NDArrayOperatorsMixin):
     def reshape(self, *shape: Any) -> Any:
         """Return the array in another shape."""
         before = self.value.shape
-        return record(self.value.reshape(*shape), (self, lambda dy: dy.reshape(before)))
+        value = self.value.reshape(*shape)
+        return self if value.shape == before else record(value, (self, lambda dy: dy.reshape(before)))
 
     def transpose(self, *axes: Any) -> Any:
         """Permute the axes, or reverse them by default."""
@@ -160,7 +162,8 @@ class Traced(NDArrayOperatorsMixin):
 
     def astype(self, dtype: Any, *, copy: bool = True) -> Any:
         """Convert the values. Integers and booleans are not traced."""
-        value = self.value.astype(dtype, copy=copy)
+        if (value := self.value.astype(dtype, copy=copy)) is self.value:
+            return self
         return record(value, (self, pass_through)) if value.dtype.kind == "f" else value
 
     def copy(self) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -129,7 +130,7 @@ class Interpreter:
 
     def __init__(self, steps: Sequence[Step], results: Iterable[str]) -> None:
         live = set(results)
-        self._calls: list[tuple[str, Callable[..., Any], list[Callable[[Any], Any]], bool, set[str]]] = []
+        self._calls: list[tuple[str, Callable[..., Any], list[Any], list[Any], bool, set[str]]] = []
         for step in reversed(steps):
             if step.operator not in OPERATORS:
                 raise InvalidValueError(
@@ -139,15 +140,19 @@ class Interpreter:
             released = set(iter_references(step.args)) - live
             live |= released
             takes_run = not inspect.isbuiltin(function) and function is not float and _takes_run(function)
-            self._calls.append((step.name, function, [_compile(arg) for arg in step.args], takes_run, released))
+            fixed = [None if any(iter_references(arg)) else _compile(arg)({}) for arg in step.args]
+            getters = [(i, _compile(arg)) for i, arg in enumerate(step.args) if any(iter_references(arg))]
+            self._calls.append((step.name, function, fixed, getters, takes_run, released))
         self._calls.reverse()
 
     def run(self, values: dict[str, Any], run: Run) -> None:
         """Compute the results from the inputs and variables in `values`, in place."""
         dtype = run.dtype
         with np.errstate(all="ignore"):  # the training loop reports values that are not finite
-            for name, function, getters, takes_run, released in self._calls:
-                args = [get(values) for get in getters]
+            for name, function, fixed, getters, takes_run, released in self._calls:
+                args = fixed.copy()
+                for i, get in getters:
+                    args[i] = get(values)
                 y = function(*args, run=run) if takes_run else function(*args)
                 if isinstance(y, np.generic):
                     y = np.asarray(y)
@@ -179,8 +184,7 @@ def _compile(arg: Any) -> Callable[[Any], Any]:
             return lambda values: tuple([get(values) for get in getters])
         arg = tuple(get({}) for get in getters)
     elif isinstance(arg, str) and arg.startswith(REFERENCE):
-        name = arg[1:]
-        return lambda values: values[name]
+        return itemgetter(arg[1:])
     elif isinstance(arg, str) and arg in NONFINITE:
         arg = float(arg)
     return lambda values: arg

@@ -54,7 +54,8 @@ def _t(x: Any) -> Any:
 @register()
 def _expand(x: Any, size: Sequence[int]) -> Any:
     own = (1,) * (len(size) - x.ndim) + x.shape
-    return np.broadcast_to(x, [kept if n == -1 else n for n, kept in zip(size, own, strict=True)])
+    shape = tuple(kept if n == -1 else n for n, kept in zip(size, own, strict=True))
+    return x if shape == x.shape else np.broadcast_to(x, shape)
 
 
 @register()
