@@ -98,8 +98,8 @@ def fused_steps(monkeypatch: pytest.MonkeyPatch) -> list[list[Step]]:
     """Prepare even tiny networks, and collect the steps of each preparation."""
     collected: list[list[Step]] = []
 
-    def fuse(*args: Any) -> list[Step]:
-        collected.append(products.fuse_products(*args))
+    def fuse(*args: Any, **options: Any) -> list[Step]:
+        collected.append(products.fuse_products(*args, **options))
         return collected[-1]
 
     monkeypatch.setattr(preparation, "MIN_MADDS", 0)
