@@ -28,7 +28,6 @@ from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.arrow_function import create_udf, has_arrow_udf
 from sparkdl.data.spark.columns import (
     Groups,
@@ -43,7 +42,7 @@ from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.parallelism import is_long_scoring_job
-from sparkdl.data.spark.scoring_tasks import estimate_rows, split_planned_rows
+from sparkdl.data.spark.scoring_tasks import estimate_rows, plan_input, split_planned_rows
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
@@ -102,7 +101,7 @@ def transform(
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
     cost = scorer.row_cost.rename(sources)
-    plan = InputPlan(df, list(sources.values()), spec.shape, pruned=False)
+    plan = plan_input(df, list(sources.values()), spec.shape)
     is_small = is_left_to_size() and estimate_rows(plan) < find_row_limit(scorer)
     df = split_planned_rows(plan, cost) if split else df
     if cost.is_sampled and COPY in df.columns:

@@ -58,7 +58,12 @@ def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shap
         `df` or its repartitioned rows. If the model samples its answers and duplicate rows may land in different
         tasks, the appended column `COPY` numbers the duplicates.
     """
-    return split_planned_rows(InputPlan(df, columns, shape, pruned=False), cost)
+    return split_planned_rows(plan_input(df, columns, shape), cost)
+
+
+def plan_input(df: DataFrame, columns: Sequence[str], shape: Shape | None) -> InputPlan:
+    """Return the plan of the rows to score, which keeps all of their columns."""
+    return InputPlan(df, columns, shape, pruned=False)
 
 
 def estimate_rows(plan: InputPlan) -> float:
@@ -67,7 +72,7 @@ def estimate_rows(plan: InputPlan) -> float:
 
 
 def split_planned_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
-    """Compute `split_for_scoring` from a plan that keeps all columns."""
+    """Compute `split_for_scoring` from the result of `plan_input`."""
     df = plan.df
     if df.isStreaming:
         if cost.is_expensive and "Repartition" not in plan.text:
