@@ -3,14 +3,66 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Annotated, Literal
 
 from sparkdl._base.fields import COUNT, FRACTION, NATURAL, NON_NEGATIVE, OPEN_UNIT, PATH
+from sparkdl.data.event_join.plan import EventJoin
 from sparkdl.errors import InvalidValueError
 from sparkdl.train.metrics import Metric
 
 PartitionType = Literal["date", "timestamp", "int", "string"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class EventsConfig:
+    """One `[[lake.events]]` table: events that training, scoring and monitoring attach to the rows of the lake.
+
+    The keys from `key` on are the arguments of `sparkdl.attach_events`.
+
+    Args:
+        path: Folder of files, or the location of a Delta or Iceberg table.
+        table: Table in the Spark catalog or, with `format="iceberg"`, in the catalog that `options` define.
+        format: "delta", "iceberg", or a file format that Spark reads.
+        options: Options for the file reader, deltalake or pyiceberg. Credentials among them are never stored.
+        key: Columns of the lake that identify the entity.
+        time: Column of the lake with the time at which a row is predicted. It may be the partition column.
+        latest: Maximum number of events per row.
+        delay: How long an event takes to arrive, in days.
+        column: Name of the new column, for `data.features`.
+        event_key: Key columns of the events. Defaults to `key`.
+        event_time: Time column of the events. Defaults to `time`.
+        fields: Columns of the events to include. Defaults to all except the key and nested columns.
+        zone: Time zone of the dates and times that have none.
+
+    Raises:
+        ValueError: Unless exactly one of `path` and `table` is set.
+    """
+
+    path: Annotated[str, PATH] | None = None
+    table: str | None = None
+    format: str = "parquet"
+    options: Mapping[str, bool | int | float | str] = field(default_factory=dict, repr=False)
+    key: str | tuple[str, ...]
+    time: str
+    latest: int = field(default=100, metadata=COUNT)
+    delay: float = field(default=0.0, metadata=NON_NEGATIVE)
+    column: str = "events"
+    event_key: str | tuple[str, ...] = ()
+    event_time: str = ""
+    fields: tuple[str, ...] | None = None
+    zone: str = ""
+
+    def __post_init__(self) -> None:
+        if (self.path is None) == (self.table is None):
+            raise InvalidValueError("path or table must name the events. Set exactly one of them.")
+        if self.format == "delta" and self.path is None:
+            raise InvalidValueError('path is required with format = "delta". For a Spark table, remove format.')
+        self.to_join()
+
+    def to_join(self) -> EventJoin:
+        """Return the options of the join."""
+        return EventJoin(**{each.name: getattr(self, each.name) for each in fields(EventJoin)})
 
 
 @dataclass(frozen=True)
@@ -29,7 +81,8 @@ class LakeConfig:
         since: First partition to consider. Earlier ones are never read.
         label_delay: How long after a partition's value its labels are complete: in days for dates and timestamps, and
             in the partition column's unit for integers. A run ignores later partitions, and leaves a gap of this length
-            between training and holdout partitions.
+            between training and holdout partitions. Defaults to `data.valid_gap`.
+        events: Tables of events to attach to the rows, after `sql`.
 
     Raises:
         ValueError: If `path`, `table`, `sql` and `format` do not describe exactly one source, or string partitions have
@@ -45,6 +98,7 @@ class LakeConfig:
     type: PartitionType = "date"
     since: str | None = None
     label_delay: float = field(default=0.0, kw_only=True, metadata=NON_NEGATIVE)
+    events: tuple[EventsConfig, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         if self.label_delay and self.type == "string":
@@ -66,6 +120,11 @@ class LakeConfig:
             raise InvalidValueError(
                 f'path is required with lake.format = "{self.format}". For a Spark table, remove lake.format.'
             )
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether a query or a join computes the rows, so that files do not show which partitions have changed."""
+        return self.sql is not None or bool(self.events)
 
 
 @dataclass(frozen=True)

@@ -334,6 +334,8 @@ class Config:
                 f"lake.label_delay must be 0 without data.label, as for a forecaster or a recommender; got "
                 f"{self.lake.label_delay:g}. Remove it."
             )
+        if self.lake is not None and self.lake.events and (self.timeseries or self.interactions):
+            raise InvalidValueError("lake.events cannot be used with a forecaster or a recommender. Remove it.")
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
     def __eq__(self, other: object) -> bool:

@@ -19,7 +19,7 @@ from sparkdl._base.credentials import SQL_MASK, is_masked, mask_keys_in_errors, 
 from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.config.retraining import DataQualityChecksConfig, LakeConfig
+from sparkdl.config.retraining import DataQualityChecksConfig, EventsConfig, LakeConfig
 from sparkdl.data.io.copies import map_copied_columns
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.spark.columns import quote_column
@@ -184,6 +184,10 @@ def score_partition(
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
     spark = spark or SparkSession.builder.getOrCreate()
     value = normalize_partition_value(str(as_of), config.type, "as_of")
+    if config.events and config.sql is None:  # the earlier rows need no histories
+        to_key = Manifest("", config.type).to_sort_key
+        config = replace(config, since=max(value, config.since or value, key=to_key))
+    histories = [events.column for events in config.events]  # not stored, because a copy would outlive an erasure
     waits = watch_jobs(spark, "score the partition", long_tasks=True)
     table = find_table_output(spark, str(out), form, options or {})
     task = get_task(model.data, model.model.loss)
@@ -221,10 +225,11 @@ def score_partition(
             partition = source.read(manifest, [value]).select(quote_column(config.partition).alias(column))
             scored = features = scored.crossJoin(F.broadcast(partition.limit(1)))
         known = features if keeps_input_rows else partition.limit(1)
-        copies = copies.fit(known, scored, [name for name in map_copied_columns(scored.columns) if name != column])
+        stored = scored.drop(*histories)
+        copies = copies.fit(known, stored, [name for name in map_copied_columns(stored.columns) if name != column])
         if table is None:
             check_file_options(spark, "parquet", options or {}, writing=True)
-            require_earlier_predictions(locate(spark, str(out)), scored, [task.result_column], [column], value=value)
+            require_earlier_predictions(locate(spark, str(out)), stored, [task.result_column], [column], value=value)
         else:
             table.require_earlier_predictions([task.result_column])
         target = locate(spark, str(out)) if table is None else table.target
@@ -234,9 +239,9 @@ def score_partition(
             job = ScoringJob(f"{config.path or config.table} {value}", choices)
             scoring = stack.enter_context(ResumableScoring(job, model.scorer, score, str(out), table, options or {}))
             if scoring.scorer.row_cost.is_expensive:
-                _try_writing(copies.select(scored).limit(0), str(out), column, table, options or {})
+                _try_writing(copies.select(stored).limit(0), str(out), column, table, options or {})
             scored = scoring.run(features, scored)
-        scored = copies.select(scored)
+        scored = copies.select(scored.drop(*histories))
         if table is None:
             rows = _write_parquet(scored, str(out), column, options or {}, pins)
         else:
@@ -341,13 +346,20 @@ def _restore_lake_config(
             "query with --lake-sql (lake_sql= in Python)."
         )
     redact(stored.get("sql"), "lake.sql")  # registers the secrets, so that error messages mask them
-    options = {**stored.get("options", {}), **overrides}
-    if masked := [name for name, value in options.items() if is_masked(value)]:
-        inform(log, "The registry does not store %s; using credentials from the environment", ", ".join(masked))
-    settings = {**stored, "options": {name: value for name, value in options.items() if name not in masked}}
+    settings = {**stored, "options": _drop_masked({**stored.get("options", {}), **overrides}), "events": ()}
+    for events in stored.get("events", ()):
+        own = events["options"]
+        own = {**own, **{name: overrides[name] for name in own if name in overrides and is_masked(own[name])}}
+        settings["events"] += (EventsConfig(**{**events, "options": _drop_masked(own)}),)
     if path is not None:
         settings["path"] = path if is_remote(str(path)) or str(path).startswith("file:") else os.path.abspath(path)
     return LakeConfig(**settings)
+
+
+def _drop_masked(options: Mapping[str, Any]) -> dict[str, Any]:
+    if masked := [name for name, value in options.items() if is_masked(value)]:
+        inform(log, "The registry does not store %s; using credentials from the environment", ", ".join(masked))
+    return {name: value for name, value in options.items() if name not in masked}
 
 
 def _try_writing(

@@ -35,14 +35,13 @@ def draw_case(seed, times):
 
         instants = [START + timedelta(hours=int(hours)) for hours in rng.integers(0, 30, count) * 5]
         stored_key = KEYS[rng.choice(list(KEYS))]
-        columns = {
+        return {
             "user": blank(stored_key(int(k)) for k in rng.integers(0, 3, count)),
             "shop": blank(rng.choice(["a", "é"], count).tolist()),
             "at": blank(map(TIMES[form], instants)),
             "item": blank(rng.choice(["x", "Y", "ü"], count).tolist()),
             "number": rng.permutation(count).tolist(),
         }
-        return columns
 
     rows, events = draw(40, times[0]), draw(150, times[1])
     options = {"latest": int(rng.choice([1, 3, 7, 100])), "delay": float(rng.choice([0, 0, 5 / 24, 1, 2.5]))}

@@ -26,7 +26,7 @@ RESTORED = (
 )
 CURRENT = ("data.options", "training.workers", "training.backend", "training.dashboard")
 # These cannot be restored, because the data and the cluster are today's, but they affect the model.
-COMPARED = ("lake.sql", "lake.path", "lake.table", "lake.format", "strategy")
+COMPARED = ("lake.sql", "lake.path", "lake.table", "lake.format", "lake.events", "strategy")
 
 
 def restore_config(config: Config, production: Version, use_current: Collection[str]) -> tuple[Config, list[str]]:

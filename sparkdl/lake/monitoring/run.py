@@ -46,6 +46,7 @@ from sparkdl.lake.registry.run_records import read_all_run_records
 from sparkdl.lake.registry.status import RegistryStatus
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.serving import VERSION
+from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.nn import MAE
 from sparkdl.tasks.groups import collect
@@ -254,12 +255,21 @@ class MonitorRun:
     ) -> list[Measurement]:
         slices = self._config.evaluation.slices
         wanted = {VERSION, self._column, *self._keys, *slices, *self._list_row_columns(references)}
-        rows = self._scored.read(values, wanted).withColumn(VERSION, _select_version())
+        rows = self._read_with_events(values, wanted).withColumn(VERSION, _select_version())
         require_columns(rows, [self._column], PREDICTIONS, SCORING_ADVICE)
         advice = "Correct monitor.key, or store the column. `sparkdl serve` takes it in --log-columns."
         require_columns(rows, self._keys, PREDICTIONS, advice)
         rows = self._add_labels(add_prediction_values(rows, self._column), values, ignored)
         return measure_rows(rows, references, slices, self._config.data.spec.missing)
+
+    def _read_with_events(self, values: Collection[str], wanted: set[str]) -> DataFrame:
+        """Read stored predictions, and attach again the histories that `score_partition` has left out."""
+        joins = [events.to_join() for events in self._lake.config.events]
+        needed = {name for join in joins for name in (*join.key, join.time)} - wanted
+        rows = self._scored.read(values, wanted | needed)
+        for table in self._lake.source.events if isinstance(self._lake.source, QuerySource) else ():
+            rows = table.restore(rows, wanted)
+        return rows.drop(*needed)
 
     def _add_labels(self, rows: DataFrame, values: Sequence[str], ignored: Collection[str]) -> DataFrame:
         days = {value: self._list_lake_days(value) for value in values}

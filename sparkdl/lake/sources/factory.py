@@ -8,7 +8,7 @@ from functools import partial
 
 from pyspark.sql import SparkSession
 
-from sparkdl.config.retraining import LakeConfig
+from sparkdl.config.retraining import EventsConfig, LakeConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.spark.location import locate
@@ -18,6 +18,7 @@ from sparkdl.data.tables.options import check_unknown_options
 from sparkdl.data.tables.scans import TableSource
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.delta import DeltaSnapshot
+from sparkdl.lake.sources.events import EventTable
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.sources.iceberg import IcebergSnapshot
 from sparkdl.lake.sources.query import QuerySource
@@ -25,6 +26,7 @@ from sparkdl.lake.sources.snapshots import Snapshot, SnapshotSource
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import is_remote
 
+NO_PARTITION = "__sparkdl_none"  # events are read as a whole
 SNAPSHOTS: dict[str, Callable[..., Snapshot]] = {
     "delta": DeltaSnapshot,
     "iceberg": IcebergSnapshot,
@@ -57,13 +59,21 @@ def open_source(
         source = TableSource(lake.format, _resolve_path(spark, lake), lake.table, lake.options)
         table = add_session_settings(spark, source)
         base = SnapshotSource(spark, lake, partial(SNAPSHOTS[lake.format], lake, source=table))
-    elif lake.path is not None and lake.sql:
+    elif lake.path is not None and lake.is_computed:
         base = FileSource(spark, lake)
     elif lake.path is not None:
         base = FileSource(spark, lake, required_columns, spec=spec, info=info, _copies=_copies)
     elif lake.table is None:
         check_unknown_options(lake.options, "lake.sql without lake.path or lake.table")
-    return base if base is not None and lake.sql is None else QuerySource(spark, lake, base)
+    if base is not None and not lake.is_computed:
+        return base
+    return QuerySource(spark, lake, base, [_open_events(spark, each) for each in lake.events])
+
+
+def _open_events(spark: SparkSession, events: EventsConfig) -> EventTable:
+    is_spark_table = events.path is None and events.format not in SNAPSHOTS
+    whole = LakeConfig(NO_PARTITION, events.path, events.table, None, events.format, events.options)
+    return EventTable(spark, events, None if is_spark_table else open_source(spark, whole))
 
 
 def _resolve_path(spark: SparkSession, lake: LakeConfig) -> str | None:

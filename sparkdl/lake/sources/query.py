@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -25,6 +25,7 @@ from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources import expressions
 from sparkdl.lake.sources.base import LakeSource, guard_reads
+from sparkdl.lake.sources.events import EventTable
 from sparkdl.lake.sources.listing import MISSING_FILE
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
@@ -66,10 +67,15 @@ class QuerySource:
 
     `base` supplies the data for the query's `{lake}` placeholder, unless the placeholder is a Spark table.
 
+    The `events` are attached to the result, so a partition changes with the events that its rows see.
+
     A run reads a query's result several times, so the result is persisted until `close`.
     """
 
-    def __init__(self, spark: SparkSession, lake: LakeConfig, base: LakeSource | None = None) -> None:
+    def __init__(
+        self, spark: SparkSession, lake: LakeConfig, base: LakeSource | None = None, events: Sequence[EventTable] = ()
+    ) -> None:
+        self.events = events
         self._spark = spark
         self._lake = lake
         self._base = base
@@ -82,9 +88,11 @@ class QuerySource:
         lake = self._lake
         last = normalize_partition_value(until, self._lake.type, "as_of")
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
-        seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
+        seen = Manifest("sql" if lake.is_computed else "table", lake.type, (), lake.since, last, version)
         self.close()
-        with guard_reads(self._base):  # the query's result is cached from here on
+        with ExitStack() as guards:  # the query's result is cached from here on
+            for source in (self._base, *self.events):
+                guards.enter_context(guard_reads(source))
             return self._summarize_partitions(seen, self._select_rows_with_cache(seen))
 
     def verify_reads(self, failure: str = "") -> None:
@@ -93,6 +101,8 @@ class QuerySource:
         Their rows are hashed again, because Spark's catalog cannot fix a table version.
         """
         lake = self._lake
+        for table in self.events if failure else ():
+            table.verify_reads(failure)
         if self._base is not None:  # the listing has cached the result, and verified its input
             if failure:
                 self._base.verify_reads(failure)
@@ -153,7 +163,7 @@ class QuerySource:
 
     def read_uncached(self, manifest: Manifest, values: Collection[str]) -> DataFrame:
         """Read partitions without the cache, which hides the rows' files. `verify_reads` does not cover these rows."""
-        return self._select_partitions(self._run_query(manifest), values)
+        return self._attach_events(self._select_partitions(self._run_query(manifest), values))
 
     def _select_partitions(self, df: DataFrame, values: Collection[str]) -> DataFrame:
         is_selected = expressions.build_partition_filter(self._lake.partition, values, self._lake.type)
@@ -172,7 +182,7 @@ class QuerySource:
         if self._cache is None or self._cache[0] != limits:
             self.close()
             df = self._select_rows_in_range(limits)
-            if self._lake.sql is not None:
+            if self._lake.is_computed:
                 with allow_coalescing_cached_partitions(self._spark):
                     df = self._cleanup.enter_context(cache_rows(df, StorageLevel.MEMORY_AND_DISK_DESER))
             self._cache = limits, df
@@ -184,7 +194,12 @@ class QuerySource:
         Rows with a null or invalid partition value are kept, so that they can be reported.
         """
         df = self._run_query(manifest)
-        return df.where(self._build_partition_range_filter(df, manifest))
+        return self._attach_events(df.where(self._build_partition_range_filter(df, manifest)))
+
+    def _attach_events(self, df: DataFrame) -> DataFrame:
+        for table in self.events:
+            df = table.attach(df)
+        return df
 
     def _run_query(self, manifest: Manifest) -> DataFrame:
         lake = self._lake

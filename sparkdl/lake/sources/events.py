@@ -1,0 +1,51 @@
+"""The tables of events that `[[lake.events]]` attaches to the rows of the lake."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import cached_property
+
+from pyspark.sql import DataFrame, SparkSession
+
+from sparkdl.config.retraining import EventsConfig
+from sparkdl.data.event_join.spark import join_on_spark
+from sparkdl.data.spark.tables import read_catalog_table
+from sparkdl.errors import DataError
+from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.sources.base import LakeSource, verify_reads
+
+
+class EventTable:
+    """One table of events, in the state in which it is first read. `source` reads it, unless it is a Spark table.
+
+    An earlier state is never read, so deleted events cannot return.
+    """
+
+    def __init__(self, spark: SparkSession, config: EventsConfig, source: LakeSource | None) -> None:
+        self._spark = spark
+        self._config = config
+        self._source = source
+
+    def attach(self, rows: DataFrame) -> DataFrame:
+        """Add the column of histories to `rows`."""
+        try:
+            return join_on_spark(self._config.to_join(), rows, self._events)
+        except DataError as error:
+            error.args = (f"lake.events, for the column {self._config.column!r}: {error}",)
+            raise
+
+    def restore(self, rows: DataFrame, wanted: Collection[str]) -> DataFrame:
+        """Attach the histories to stored predictions if they are wanted and absent, and the key and time are there."""
+        join = self._config.to_join()
+        is_possible = {*join.key, join.time} <= {*rows.columns}
+        return self.attach(rows) if is_possible and join.column in {*wanted} - {*rows.columns} else rows
+
+    def verify_reads(self, failure: str = "") -> None:
+        """Raise ConflictError if another writer has changed or removed the files that were read."""
+        verify_reads(self._source, failure)
+
+    @cached_property
+    def _events(self) -> DataFrame:
+        if self._source is None:
+            return read_catalog_table(self._spark, self._config.table or "", self._config.options)
+        return self._source.read_all(Manifest("events", "string", until=""))

@@ -1,0 +1,144 @@
+"""The point-in-time join on Spark, alone and in retraining."""
+
+from contextlib import closing
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+import pytest
+
+from sparkdl import attach_events, config, lake, load
+from sparkdl._base.versions import create_dataframe, to_arrow
+from sparkdl.errors import ConflictError
+from sparkdl.lake.sources.factory import open_source
+from sparkdl.lake.sources.query import QuerySource
+from tests.support.event_tables import TIME_PAIRS, check_histories, draw_case
+
+
+def compare_with_local_join(spark, times):
+    rows, events, options, expected = draw_case(TIME_PAIRS.index(times), times)
+    previous = spark.conf.get("spark.sql.session.timeZone")
+    spark.conf.set("spark.sql.session.timeZone", "Europe/Paris")
+    try:
+        joined = attach_events(create_dataframe(spark, rows), create_dataframe(spark, events).repartition(3), **options)
+        found = to_arrow(joined).sort_by("number")
+    finally:
+        spark.conf.set("spark.sql.session.timeZone", previous)
+    local = attach_events(rows, events, **options).sort_by("number")
+    assert found.cast(local.schema).to_pylist() == local.to_pylist()
+    by_number = found["events"].to_pylist()
+    check_histories([by_number[number] for number in rows["number"].to_pylist()], expected, options["delay"])
+
+
+def test_spark_gives_the_local_result(spark):
+    compare_with_local_join(spark, ("aware", "offset text"))
+
+
+@pytest.mark.parametrize("times", TIME_PAIRS, ids="/".join)
+def test_every_pair_of_time_types(spark, times):
+    compare_with_local_join(spark, times)
+
+
+def test_local_events_and_unusual_columns(spark):
+    rows = spark.sql("SELECT 1 AS User, DATE'2024-03-10' AS `a.day`, map('k', 1) AS known, 2 AS key0")
+    events = pd.DataFrame({"user": [1], "a.day": pd.to_datetime(["2024-03-08"]), "age": pd.Categorical(["old"])})
+    joined = attach_events(rows, events, key="user", time="a.day")
+    assert joined.columns == [*rows.columns, "events"]
+    (row,) = joined.collect()
+    assert row[:4] == rows.first()
+    assert (row.events[0].age_, row.events[0].age) == (2.0, "old")
+    with pytest.raises(Exception, match=r"ISO 8601.*10/03/2024"):
+        attach_events(rows, events.assign(**{"a.day": "10/03/2024"}), key="user", time="a.day").collect()
+
+
+CONFIG = """
+[data]
+features = ["x", "orders"]
+label = "y"
+task = "regression"
+key = ["user"]
+[training]
+epochs = 2
+workers = 1
+dashboard = false
+[evaluation]
+margin = 100.0
+holdout_fraction = 0.2
+[registry]
+path = "registry"
+name = "m"
+[monitor]
+path = "scored"
+[lake]
+path = "lake"
+partition = "day"
+[[lake.events]]
+path = "orders"
+format = "{form}"
+column = "orders"
+key = "user"
+time = "day"
+event_time = "at"
+latest = 5
+delay = 0.5
+"""
+JOIN = {"column": "orders", "key": "user", "time": "day", "event_time": "at", "latest": 5, "delay": 0.5}
+PERSON = 7
+
+
+def write_orders(folder, orders, form):
+    if form == "delta":
+        pytest.importorskip("deltalake").write_deltalake(folder / "orders", orders, mode="overwrite")
+    else:
+        (folder / "orders").mkdir(exist_ok=True)
+        pq.write_table(orders, folder / "orders" / "part-0.parquet")
+
+
+def write_lake(folder, form):
+    rng = np.random.default_rng(0)
+    users = rng.integers(0, 60, 900)
+    times = np.datetime64("2024-03-01", "us") + rng.integers(-120, 120, 900).astype("timedelta64[h]")
+    shops = np.where(users == PERSON, "only-hers", "common")
+    orders = pa.table({"user": users, "at": times, "price": rng.random(900), "shop": shops})
+    days = np.datetime64("2024-03-01") + np.arange(4).repeat(60)
+    rows = pa.table({"user": np.tile(np.arange(60), 4), "day": days, "x": rng.random(240), "y": rng.random(240)})
+    pq.write_to_dataset(rows, folder / "lake", partition_cols=["day"])
+    write_orders(folder, orders, form)
+    (folder / "job.toml").write_text(CONFIG.format(form=form))
+    return rows, orders, folder / "job.toml"
+
+
+@pytest.mark.parametrize("form", ["parquet", "delta"])
+def test_training_scoring_monitoring_and_erasure_share_the_join(spark, tmp_path, form):
+    rows, orders, job = write_lake(tmp_path, form)
+    registry = lake.Registry.at(str(tmp_path / "registry"), "m")
+    lake.retrain(job, "2024-03-03")
+    lake.score_partition(lake.ServedModel(registry), "2024-03-04", str(tmp_path / "scored"))
+    scored = pq.read_table(tmp_path / "scored").sort_by("user")
+    assert "orders" not in scored.column_names
+    model = load(registry.require_production_version().model_path)
+    expected = model.predict(attach_events(rows[180:], orders, **JOIN))
+    np.testing.assert_allclose(np.ravel(scored["prediction"].to_pylist()), np.ravel(expected), atol=1e-4)
+    (observation,) = lake.monitor(job, "2024-03-04").observations
+    assert observation.missing["orders"] == 0
+
+    assert not lake.erase(job).versions
+    write_orders(tmp_path, orders.filter(pc.field("user") != PERSON), form)
+    assert lake.erase(job, confirm=True, accept_worse=True, mask=["only-hers"]).versions == ("000001",)
+    assert not lake.erase(job).versions
+
+
+def test_events_that_change_during_the_listing_are_a_conflict(spark, tmp_path, monkeypatch):
+    _, orders, job = write_lake(tmp_path, "parquet")
+    summarize = QuerySource._summarize_partitions
+
+    def rewrite_afterwards(*arguments):
+        manifest = summarize(*arguments)
+        write_orders(tmp_path, orders[:100], "parquet")
+        return manifest
+
+    monkeypatch.setattr(QuerySource, "_summarize_partitions", rewrite_afterwards)
+    with closing(open_source(spark, config.load(job).lake)) as source, pytest.raises(ConflictError, match="orders"):
+        source.list_partitions("2024-03-03")
