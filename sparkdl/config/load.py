@@ -21,8 +21,10 @@ from sparkdl._base.versions import tomllib
 from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
+from sparkdl.config.retraining import LakeConfig
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.data.io.decoding import find_encoding
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.storage.upgrade import check_format_version, upgrade_toml
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
@@ -165,6 +167,8 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     completed = add_implied_keys(_add_network_task(_allow_stored_name(table)), where)
     config = SCHEMA.build_dataclass(Config, completed, where)
     check_history_config(config)
+    if config.lake is not None and config.data.spec.valid_gap and "label_delay" not in table["lake"]:
+        config = replace(config, lake=_delay_labels_by_gap(config.lake, config.data.spec))
     task = choose_task(config.data.spec, config.loss if "loss" in table else None)
     if "loss" not in table and task.network is None and "task" in table["data"]:
         config = replace(config, loss=task.default_loss)
@@ -173,6 +177,16 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     )
     object.__setattr__(config, "given", frozenset([*table, *keys]))
     return config
+
+
+def _delay_labels_by_gap(lake: LakeConfig, spec: DataSpec) -> LakeConfig:
+    """Keep the gap of the validation rows before the partitions that a run evaluates on, too."""
+    if lake.type == "string" or (lake.type == "int" and lake.partition != spec.valid_time):
+        raise ConfigError(
+            f"data.valid_gap = {spec.valid_gap:g} cannot be converted to partitions of lake.type {lake.type!r}. Set "
+            'lake.label_delay in their unit, or set lake.type to "date" or "timestamp".'
+        )
+    return replace(lake, label_delay=spec.valid_gap or 0.0)
 
 
 def _allow_stored_name(table: Mapping[str, Any]) -> Mapping[str, Any]:

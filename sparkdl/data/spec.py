@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.codec.schema import ClassRegistry, Schema
-from sparkdl._base.fields import OverridableDefaultFloat, OverridableDefaultInt
+from sparkdl._base.fields import NON_NEGATIVE, OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl._base.limits import MAX_SAMPLE_VALUES, check_limit
 from sparkdl._base.omissions import (
     allow_omitting,
@@ -149,6 +149,8 @@ class DataSpec:
         valid_column: Boolean column that is true for validation rows.
         valid_time: Column of dates, timestamps or numbers that orders the rows. The latest `valid_fraction` of them, by
             default 15 %, validate a first model. A second model then trains on all rows, and is returned.
+        valid_gap: How far a label looks into the future: in days, or in the unit of a numeric `valid_time`. The first
+            model leaves out the rows of this period before the validation rows. It is the default `lake.label_delay`.
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
             gets inputs of unit scale.
         standardize: After scaling, subtract the training mean and divide by the standard deviation.
@@ -220,6 +222,7 @@ class DataSpec:
     valid_fraction: float = OverridableDefaultFloat(0.0)
     valid_column: str | None = None
     valid_time: str | None = field(default=None, kw_only=True)
+    valid_gap: float | None = field(default=None, kw_only=True)
     scale: float = 1.0
     standardize: bool = False
     mean: tuple[float, ...] | None = None
@@ -554,6 +557,11 @@ class DataSpec:
             raise ConfigError("data.standardize and data.mean cannot be combined. Remove one of them.")
         if self.valid_fraction and self.valid_column:
             raise ConfigError("data.valid_fraction and data.valid_column cannot be combined. Remove one of them.")
+        if self.valid_gap is not None and (self.valid_time is None or self.valid_gap not in NON_NEGATIVE["within"]):
+            raise ConfigError(
+                f"data.valid_gap must be a number of days, at least 0, and needs data.valid_time; got "
+                f"{self.valid_gap!r} with the time column {self.valid_time!r}."
+            )
         if self.valid_time is not None and self.valid_column:
             raise ConfigError("data.valid_time and data.valid_column cannot be combined. Remove one of them.")
         features = set(self.features)
@@ -638,7 +646,7 @@ class DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
         spec = self if self._target_maker is None else replace(self, task=None)
         spec = spec.with_augmentations(())
-        unsplit = replace(spec, valid_fraction=0.0, valid_column=None, valid_time=None, _cutoff=None)
+        unsplit = replace(spec, valid_fraction=0.0, valid_column=None, valid_time=None, valid_gap=None, _cutoff=None)
         return replace(unsplit, label=None, weight=None, key=(), text=())
 
 
@@ -696,6 +704,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         "label_classes",
         "tag_names",
         "valid_time",
+        "valid_gap",
     )
     unset = [name for name in optional if not table[name]]
     unset += [name for name in ("target_statistics", "period_statistics", "spaced_tags") if table[name] is None]

@@ -375,6 +375,7 @@ def _select_bag_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
         "data.tag_names",
         "training.int8",
         "data.revision",
+        "data.valid_gap",
     ]
     kept = {key: value for key, value in settings.items() if key not in added}
     kept = {key: value for key, value in kept.items() if value or not key.endswith((".amounts", ".lora_rank"))}

@@ -107,7 +107,7 @@ def soften_labels(teacher: TrainedModel, scored: Frame, soft: float) -> Frame:
     these rows is that of the soft target. A number becomes the weighted mean of label and prediction.
     """
     spec = teacher.data.spec
-    names = [*replace(spec, valid_column=None, valid_time=None).required_columns, PREDICTION]
+    names = [*replace(spec, valid_column=None, valid_time=None, valid_gap=None).required_columns, PREDICTION]
     names += [PROBABILITY] * bool(teacher.classes)
     soften = partial(_soften_batches, spec.label_columns, teacher.classes, spec.weight, soft)
     if not is_spark(scored):

@@ -169,7 +169,9 @@ def _request_n_gram_student(
     """Describe an ordinary fit on soft labels, which hashes the texts instead of encoding them."""
     old = teacher.data.spec
     columns = {**old.columns, **dict.fromkeys(_list_token_columns(teacher), Text())}
-    spec = replace(old, columns=columns, weight=WEIGHT, valid_fraction=0.0, valid_column=None, valid_time=None)
+    spec = replace(
+        old, columns=columns, weight=WEIGHT, valid_fraction=0.0, valid_column=None, valid_time=None, valid_gap=None
+    )
     if valid is not None:
         if old.handle_invalid != "skip" and lacks_labels(teacher, valid):
             raise DataError(f"Every row of valid must have a value in {old.label_name!r}. Pass only labelled rows.")

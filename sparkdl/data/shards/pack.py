@@ -32,7 +32,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
 from sparkdl.data.stats.invalid_rows import POSITION, InvalidRowCollector
-from sparkdl.data.stats.time_split import read_times
+from sparkdl.data.stats.time_split import find_gap_start, read_times
 from sparkdl.data.storage_fields import StorageField
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import select_identifying_bytes
@@ -253,9 +253,9 @@ class _ShardFormatConverter:
         keys = {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
         for name, values in keys.items():
             problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
-        is_later = self._find_later_rows(batch, problems)
+        is_later, is_in_gap = self._find_later_rows(batch, problems)
         self.stats.add_invalid_rows(problems)
-        kept = ~problems.bad
+        kept = ~problems.bad & ~is_in_gap
         if spec.unlabelled is not None and self._label_kind.list_row_labels(spec):
             kept &= self._compute_labeled_row_mask(y, spec.unlabelled)
         for marker in self._packing._corrections.missing_labels:
@@ -272,14 +272,17 @@ class _ShardFormatConverter:
             w = None if w is None else w.filter(ok)
         return self._build_output_batch(keys, np.ascontiguousarray(x), y, w, is_later[kept])
 
-    def _find_later_rows(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
-        """Return a mask (N,) of the rows after the cutoff of `valid_time`. Rows without a time train."""
+    def _find_later_rows(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> tuple[Array, Array]:
+        """Return masks (N,) of the rows after the cutoff of `valid_time` and in its gap. Rows without a time train."""
         spec = self.spec
         if spec.valid_time is None or spec.valid_cutoff is None:
-            return np.zeros(batch.num_rows, bool)
+            return np.zeros(batch.num_rows, bool), np.zeros(batch.num_rows, bool)
         if spec.valid_time in spec.features:  # which decide what makes a row invalid
             problems = InvalidRowCollector(batch.num_rows)
-        return read_times(spec, batch.column(spec.valid_time), problems) > spec.valid_cutoff
+        values = batch.column(spec.valid_time)
+        times = read_times(spec, values, problems)
+        is_later = times > spec.valid_cutoff
+        return is_later, ~is_later & (times > find_gap_start(spec, spec.valid_cutoff, values.type))
 
     def _read_features(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
         if self.features.kind == "table":

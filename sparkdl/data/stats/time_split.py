@@ -11,14 +11,14 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_number, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.shards.hashing import mix64
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.times import NO_TIME, PLACEHOLDERS, Time
+from sparkdl.data.tabular.kinds.times import DAY, NO_TIME, PLACEHOLDERS, Time
 from sparkdl.errors import DataError
 
 SAMPLED_TIMES = 10_000
@@ -46,6 +46,11 @@ def read_times(spec: DataSpec, values: pa.Array, problems: InvalidRowCollector) 
     kind = declared if isinstance(declared, Time) else Time()
     times = kind.read(TableColumn(name, kind, "time"), values, spec.missing, problems)
     return np.where((times == NO_TIME) | (times >= PLACEHOLDERS), np.nan, times)
+
+
+def find_gap_start(spec: DataSpec, cutoff: float, kind: pa.DataType) -> float:
+    """Return the time after which the label of a row overlaps the validation rows. `kind` is the column's type."""
+    return cutoff - (spec.valid_gap or 0) * (1 if is_number(get_logical_type(kind)) else DAY)
 
 
 def list_counted_columns(spec: DataSpec) -> list[str]:
@@ -83,7 +88,7 @@ def count_times(spec: DataSpec, batches: Iterable[pa.RecordBatch]) -> Iterator[p
     yield from table.to_batches()
 
 
-def choose_cutoff(spec: DataSpec, counts: Iterable[tuple[float, int]]) -> float:
+def choose_cutoff(spec: DataSpec, counts: Iterable[tuple[float, int]], kind: pa.DataType) -> float:
     """Return the time with about `spec.valid_fraction` of the rows after it, from pairs of a time and its rows."""
     ordered = np.array(sorted(counts), np.float64).reshape(-1, 2)
     if len(ordered) < 2:
@@ -91,7 +96,13 @@ def choose_cutoff(spec: DataSpec, counts: Iterable[tuple[float, int]]) -> float:
             f"data.valid_time needs at least two different times; column {spec.valid_time!r} has {len(ordered)} that "
             "can be read. Convert it to dates, timestamps, ISO 8601 strings or numbers, or remove data.valid_time."
         )
-    return find_cutoff(ordered[:, 0], ordered[:, 1], spec.valid_fraction)
+    cutoff = find_cutoff(ordered[:, 0], ordered[:, 1], spec.valid_fraction)
+    if find_gap_start(spec, cutoff, kind) < ordered[0, 0]:
+        raise DataError(
+            f"data.valid_gap must leave rows to train on; {spec.valid_gap:g} covers all times of {spec.valid_time!r} "
+            "before the validation rows. Shorten the gap, or add earlier rows."
+        )
+    return cutoff
 
 
 def find_cutoff(times: Array, rows: Array, share: float) -> float:

@@ -52,7 +52,8 @@ def refit_on_all_rows(request: FitRequest, plan: FitPlan, outcome: Outcome) -> N
 
 def _announce(callbacks: Sequence[Callback], first: TrainedModel) -> None:
     rows = first.data.train_rows + first.data.valid_rows
-    Callbacks(callbacks).start_phase(f"training again on all {rows:,} rows")
+    gap = " and those in the gap" if first.data.spec.valid_gap else ""
+    Callbacks(callbacks).start_phase(f"training again on all {rows:,} rows{gap}")
 
 
 def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:

@@ -294,10 +294,11 @@ def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
     """Return the spec with the time after which rows validate."""
     name = spec.valid_time or ""
     require_columns_exactly_once([name], source.column_names)
-    check_time_type(name, get_logical_type(source.get_fields([name])[0].type))
+    kind = get_logical_type(source.get_fields([name])[0].type)
+    check_time_type(name, kind)
     count, schema = partial(count_times, spec), "hash long, time double, rows long"
     times = source.tally(list_counted_columns(spec), count, schema, "find the latest rows", SAMPLED_TIMES)
-    return spec.with_valid_cutoff(choose_cutoff(spec, [(time, rows) for _, time, rows in times]))
+    return spec.with_valid_cutoff(choose_cutoff(spec, [(time, rows) for _, time, rows in times], kind))
 
 
 def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:

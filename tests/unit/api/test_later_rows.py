@@ -15,7 +15,7 @@ from sparkdl import Callback, EarlyStopping
 from sparkdl.apps.tabular import backtest, bags
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.stats import time_split
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, SparkdlError
 from sparkdl.fitting.run import refit
 from sparkdl.train import TimeBudget
 from sparkdl.train.interrupt import INTERRUPTED
@@ -170,6 +170,22 @@ def test_rows_whose_labels_have_not_arrived_are_not_the_latest():
     assert fit_one_step(rows, replace(BY_TIME, handle_invalid="skip")).verdict.rows == 240
 
 
+@pytest.mark.parametrize("times", [ROWS.date, ROWS.date.dt.dayofyear], ids=["timestamps", "numbers"])
+def test_the_gap_is_left_out_of_the_first_stage_only(times, monkeypatch):
+    stages = []
+    combine = refit.combine_stages
+    monkeypatch.setattr(refit, "combine_stages", lambda *models: stages.extend(models) or combine(*models))
+    model = fit_one_step(ROWS.assign(date=times), replace(BY_TIME, valid_gap=10))
+    assert [(each.data.train_rows, each.data.valid_rows) for each in stages] == [(75 * 20, 15 * 20), (100 * 20, 0)]
+    assert np.isfinite(model.predict(ROWS.assign(date=times)[:2])).all()
+
+
+@pytest.mark.parametrize("options", [{"valid_gap": 85}, {"valid_gap": -1}, {"valid_gap": 1, "valid_time": None}])
+def test_an_impossible_gap_is_refused(options):
+    with pytest.raises(SparkdlError, match=f"valid_gap.*{options['valid_gap']}"):
+        fit(spec=replace(BY_TIME, **options))
+
+
 @pytest.mark.long
 def test_a_time_budget_leaves_one_network_in_both_stages():
     options = {"workers": 1, "callbacks": [TimeBudget(1e6)]}
@@ -250,7 +266,7 @@ def test_the_cutoff_of_many_times_does_not_depend_on_their_order():
     def choose(batches):
         counted = time_split.count_times(BY_TIME, (pa.record_batch({"date": batch}) for batch in batches))
         pairs = [(row["time"], row["rows"]) for found in counted for row in found.to_pylist()]
-        return time_split.choose_cutoff(replace(BY_TIME, valid_fraction=0.2), pairs)
+        return time_split.choose_cutoff(replace(BY_TIME, valid_fraction=0.2), pairs, pa.float64())
 
     assert choose(np.split(times, 5)) == choose([np.sort(times)]) == pytest.approx(40_000, abs=600)
 
