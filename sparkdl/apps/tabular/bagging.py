@@ -14,6 +14,7 @@ from sparkdl.apps.tabular.bags import Bagging
 from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
 from sparkdl.data import DataInfo
+from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.fitting.arguments.presets import SAVED_BAGS
 from sparkdl.fitting.defaults.constraints import Constraints
@@ -33,6 +34,8 @@ EMA_DECAY = 0.99
 MIN_PATIENCE = 4
 PATIENCE_SHARE = 0.13  # of the epochs
 BAGS = 5
+SLOW_BAGS = 3
+MANY_EVENTS = 50  # per row, from which they about double the time of a network
 MAX_SHRUNK_ROWS = 200  # of training, at which the outputs are shrunk against overfitting
 
 
@@ -105,7 +108,9 @@ class BaggingRules:
         """Count the networks of a new model whose hyperparameters are all left to the defaults."""
         info = fit_spec.info
         has_enough_rows = info.train_rows + info.valid_rows >= MIN_BAGGED_ROWS
-        return BAGS if self.constraints.suits_large_batches and is_small_fit(fit_spec) and has_enough_rows else 1
+        events = sum(each.mean_length for each in list_event_encoders(info.preprocess))
+        bags = BAGS if events < MANY_EVENTS else SLOW_BAGS
+        return bags if self.constraints.suits_large_batches and is_small_fit(fit_spec) and has_enough_rows else 1
 
     @property
     def _may_bag(self) -> bool:
@@ -152,9 +157,9 @@ class BaggingRules:
         if "bags" in self.args or self._effort != "default" or not self._may_bag:
             return []
         parameters = fit_spec.model.layout.num_trainable
-        if self._count_default_bags(fit_spec) > 1:
+        if (bags := self._count_default_bags(fit_spec)) > 1:
             budget = self.constraints.budget or "the search"
-            remedy = f"Set model.bags = {BAGS} for the default number"
+            remedy = f"Set model.bags = {bags} for the default number"
             return [f"training one network, because {budget} limits the work. {remedy}"]
         if self.args and fits_in_one_task(self.info) and parameters > MAX_PARAMETERS:
             return [f"training one network with AdamW, because Muon and bagging are slow for {parameters:,} parameters"]
@@ -164,7 +169,8 @@ class BaggingRules:
 def fits_in_one_task(info: DataInfo) -> bool:
     """Return whether the table is small enough to be copied to every task."""
     rows = info.train_rows + info.valid_rows
-    values = rows * (math.prod(info.shape) + math.prod(info.target_shape))
+    event_values = sum(each.mean_bytes for each in list_event_encoders(info.preprocess)) // 8
+    values = rows * (math.prod(info.shape) + math.prod(info.target_shape) + event_values)
     return info.train_rows <= MANY_ROWS and values <= MAX_VALUES
 
 

@@ -10,8 +10,7 @@ from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
 from sparkdl._base.typing import Shape
 from sparkdl.data import DataInfo, Text
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
+from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn.bags import get_first_bag
@@ -100,9 +99,7 @@ def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     sparse = [part for part in parts if part.sparse and part.size]
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in sparse}
     tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
-    features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
-    histories = (feature for feature in features if isinstance(feature, EventsFeatureEncoder))
-    poolings = {f.column.name: nn.EventPooling(**f.layer_arguments) for f in histories}
+    poolings = {f.column.name: nn.EventPooling(**f.layer_arguments) for f in list_event_encoders(info.preprocess)}
     return {**bags, **poolings, **{f.column.name: f.kind.build_layer() for f in tuned}}
 
 

@@ -181,7 +181,7 @@ class ShardReader:
         """Preprocess all rows of a shard for caching across epochs. Return None if the shard is empty or too large."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
-        has_bags = any(part.sparse for part in getattr(info.shape, "parts", ()))
+        has_bags = any(part.sparse and part.size for part in getattr(info.shape, "parts", ()))
         expansion = BAG_EXPANSION if has_bags else 0 if info.max_batch_rows is None else LIST_EXPANSION
         if not 0 < shard.rows * width + expansion * file_bytes <= limit_cache_bytes(KEPT_BYTES):
             return None

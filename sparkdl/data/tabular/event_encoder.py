@@ -72,11 +72,13 @@ class EventsFeatureEncoder(Feature):
         scalings: Those of the stored ages, numbers and matches.
         units: The typical size of each distance.
         vocabularies: The frequent codes of each category field. Their indices share one embedding table.
+        mean_length: The mean number of events per training row, rounded.
     """
 
     scalings: tuple[Scaling, ...]
     units: tuple[float, ...]
     vocabularies: tuple[Vocabulary, ...]
+    mean_length: int
 
     @classmethod
     def fit(cls, column: TableColumn, stats: ColumnStats) -> EventsFeatureEncoder:
@@ -91,19 +93,21 @@ class EventsFeatureEncoder(Feature):
             vocabularies.append(Vocabulary.fit(table, max(MIN_COUNT, stats.min_stored_rows), MAX_VALUES))
         scalings = tuple(Scaling.fit(x, stats.min_stored_rows) for x in numbers)
         units = tuple(float(np.median(x[x > 0])) if (x > 0).any() else 1.0 for x in distances)
-        return cls(column, scalings, units, tuple(vocabularies))
+        return cls(column, scalings, units, tuple(vocabularies), round(float(stats.mean.sum())))
 
     @classmethod
     def restore(cls, column: TableColumn, state: State) -> EventsFeatureEncoder:
         """Rebuild the encoder from the output of `export_fitted_state`."""
         scalings = tuple(Scaling(**each) for each in state["scalings"])
-        return cls(column, scalings, tuple(state["units"]), tuple(map(Vocabulary.from_json, state["vocabularies"])))
+        vocabularies = tuple(map(Vocabulary.from_json, state["vocabularies"]))
+        return cls(column, scalings, tuple(state["units"]), vocabularies, state["mean_length"])
 
     def export_fitted_state(self) -> dict[str, Any]:
         return {
             "scalings": [each._asdict() for each in self.scalings],
             "units": list(self.units),
             "vocabularies": [each.to_json() for each in self.vocabularies],
+            "mean_length": self.mean_length,
         }
 
     @property
@@ -115,11 +119,16 @@ class EventsFeatureEncoder(Feature):
         """The arguments of the `EventPooling` layer that reads the encoded histories."""
         return {
             "numbers": sum(1 + each.has_gaps for each in self.scalings),
-            "categories": len(self.vocabularies),
-            "size": sum(each.size for each in self.vocabularies),
+            "sizes": [each.size for each in self.vocabularies],
             "has_age": bool(self._kind.age_fields),
             "matches": len(self._kind.matches),
+            "events": self.mean_length,
         }
+
+    @property
+    def mean_bytes(self) -> int:
+        """The approximate size of an encoded history."""
+        return 4 * self.mean_length * (self._kind.stored_width + len(self.units))
 
     def encode(self, stored: Array) -> Array:
         x, lengths = join_histories(stored, self._kind.stored_width)
@@ -150,6 +159,11 @@ class EventsFeatureEncoder(Feature):
     @property
     def _kind(self) -> Events:
         return cast("Events", self.column.kind)
+
+
+def list_event_encoders(preprocess: Any) -> list[EventsFeatureEncoder]:
+    """Return the encoders of the events columns in a model's preprocessing."""
+    return [each for each in getattr(preprocess, "features", ()) if isinstance(each, EventsFeatureEncoder)]
 
 
 def _split_fields(kind: Events, x: Array) -> tuple[list[Array], list[Array], list[Array]]:

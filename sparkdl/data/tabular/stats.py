@@ -31,7 +31,7 @@ class TableStats:
         times: Row sample of each time column, in microseconds, and a sample of the events of each history column.
         sample: Row sample of the numeric columns, for quantiles.
         weights: The sample weights of the rows in `sample`, if the statistics are weighted.
-        steps: Moments of each sequence column, and of each frozen encoder's outputs.
+        steps: Moments of each sequence column, of each frozen encoder's outputs, and of the lengths of histories.
         counts: Number of rows with each value of each categorical column.
         codes: Corrections to `counts` by hash code, for duplicate rows that moved between training and validation.
         missing: Number of missing values in each column.
@@ -119,6 +119,7 @@ class TableStats:
                 self.steps.setdefault(columns[i].name, Moments(matrix.shape[1])).add(matrix)
             elif isinstance(kind, Events):
                 events, lengths = join_histories(vectors, kind.stored_width)
+                self.steps.setdefault(columns[i].name, Moments(1)).add(lengths[:, None].astype(np.float64))
                 # An event's priority follows from its history and its position there, and not from the batch.
                 seeds = (x[f"f{i}"][:, HASH] - lengths.cumsum().astype(np.uint64)).repeat(lengths)
                 priorities = mix64(seeds + np.arange(len(events), dtype=np.uint64))

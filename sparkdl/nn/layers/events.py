@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from sparkdl._base.fields import COUNT, NATURAL, check_fields
+from sparkdl._base.fields import COUNT, NATURAL, check_fields, check_positive
 from sparkdl._base.inputs import join_histories
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
@@ -16,7 +17,6 @@ from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator
 from sparkdl.nn.initializers import RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.ops.embedding import embed_grad
 from sparkdl.ops.events import pool_events, pool_events_grad
 
 # Initial logarithms of the decay rates. Each head starts with one scale, and ignores the other distances.
@@ -24,9 +24,8 @@ POSITION_RATES = (2.0, 0.0, -1.5, -4.0)
 AGE_RATES = (2.5, 1.0, -0.5)
 MATCH_RATE = 2.0
 SLOW_RATE = -5.0
-MAX_DECAY = 30.0  # keeps the weights above the subnormal numbers
 PRIOR = 0.01  # weight of a zero vector in each mean, to which the mean of only distant events shrinks
-USUAL_EVENTS = 50  # per history, for cost estimates
+FREQUENT_VALUES = 5  # the rank at which a category's embedding is halved
 
 
 @dataclass(frozen=True)
@@ -42,22 +41,25 @@ class EventPooling(Layer):
 
     Args:
         numbers: Number of numeric inputs z of an event.
-        categories: Number of its category indices.
-        size: Number of embeddings of all category fields together.
+        sizes: Number of embeddings of each category field, most frequent first. All lie in one table.
         has_age: Whether events have an age.
         matches: Number of fields that are compared with the row.
         dim: Embedding size.
+        events: Mean length of the histories. It serves only to estimate the cost.
     """
 
     numbers: int = field(metadata=NATURAL)
-    categories: int = field(default=0, metadata=NATURAL)
-    size: int = field(default=0, metadata=NATURAL)
+    sizes: Sequence[int] = ()
     has_age: bool = False
     matches: int = field(default=0, metadata=NATURAL)
     dim: int = field(default=16, metadata=COUNT)
+    events: int = field(default=1, metadata=NATURAL)
 
     def __post_init__(self) -> None:
         check_fields(self)
+        object.__setattr__(self, "sizes", tuple(self.sizes))
+        for size in self.sizes:
+            check_positive("EventPooling", "sizes", size)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != (1,):
@@ -69,45 +71,44 @@ class EventPooling(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {
             "U": ParamSpec((self.numbers + 1, self.dim), RandomNormal((self.numbers + 1) ** -0.5)),
-            "E": ParamSpec((max(self.size, 1), self.dim), RandomNormal(0.02)),
+            "E": ParamSpec((len(self._scales), self.dim), RandomNormal(0.02)),
             "rates": ParamSpec(self._initial_rates.shape, Zeros()),
         }
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        first_index = self.has_age + self.matches + self.numbers
+        events, lengths = join_histories(x[:, 0], first_index + len(self.sizes))
+        size = sum(self.sizes)
+        for index in events.T[first_index:] if len(events) else ():
+            if not 0 <= index.min() <= index.max() < size:  # the kernels do not check bounds
+                raise InvalidValueError(f"EventPooling takes indices in 0..{size - 1}; got {index.max():g}.")
         dtype = p["U"].dtype
-        first = self.has_age + self.matches
-        events, lengths = join_histories(x[:, 0], first + self.numbers + self.categories)
-        offsets = np.append(0, lengths.cumsum())
-        positions = offsets[1:].repeat(lengths) - np.arange(1, len(events) + 1)
-        distances = np.concatenate([positions[:, None], events[:, :first]], axis=1, dtype=dtype)
-        z = np.concatenate([events[:, first : first + self.numbers], np.ones((len(events), 1))], axis=1, dtype=dtype)
-        index = events[:, first + self.numbers :].astype(np.int64)
+        E = p["E"] * self._scales.astype(dtype)
         rates = np.exp(p["rates"] + self._initial_rates.astype(dtype))
-        weights = np.exp(-np.minimum(distances @ rates, MAX_DECAY))
-        sums, h = pool_events(z, index, weights, offsets, p["U"], p["E"])
-        totals = np.zeros((len(x), rates.shape[1], 1), dtype)
-        totals[lengths > 0, :, 0] = np.add.reduceat(weights, offsets[:-1][lengths > 0])
-        y = np.concatenate([sums / (totals + PRIOR), np.log1p(totals)], axis=2)
-        cache = z, index, distances, rates, weights, offsets, h, totals, y
-        return y.reshape(len(x), *self.out_shape(x.shape[1:])), cache
+        arguments = events.astype(dtype, copy=False), np.append(0, lengths.cumsum()), p["U"], E, rates
+        sums, totals = pool_events(*arguments)
+        y = np.concatenate([sums / (totals[..., None] + PRIOR), np.log1p(totals)[..., None]], axis=2)
+        return y.reshape(len(x), *self.out_shape(x.shape[1:])), (arguments, totals, y)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        z, index, distances, rates, weights, offsets, h, totals, y = cache
-        dy = dy.reshape(y.shape)
-        dsums = dy[..., :-1] / (totals + PRIOR)
-        dtotals = dy[..., -1] / (1 + totals[..., 0]) - (dsums * y[..., :-1]).sum(axis=2)
-        dh, dweights = pool_events_grad(h, weights, offsets, dsums)
-        dweights += dtotals.repeat(np.diff(offsets), axis=0)
-        add_gradient(get_accumulator(g, "rates"), -rates * (distances.T @ (dweights * weights)))
-        add_gradient(get_accumulator(g, "U"), z.T @ dh)
-        table = g["E"]
-        for column in index.T:
-            embed_grad(table, np.ascontiguousarray(column), dh)
+        arguments, totals, y = cache
+        dy = dy.reshape(y.shape).astype(y.dtype, copy=False)
+        dsums = dy[..., :-1] / (totals[..., None] + PRIOR)
+        dtotals = dy[..., -1] / (1 + totals) - np.einsum("nhd,nhd->nh", dsums, y[..., :-1])
+        dU, dE, drates = pool_events_grad(*arguments, dsums, dtotals)
+        for name, grad in (("U", dU), ("E", dE * self._scales.astype(dE.dtype)), ("rates", drates * arguments[-1])):
+            add_gradient(get_accumulator(g, name), grad)
         return np.zeros((len(dy), 1), dy.dtype)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        madds = USUAL_EVENTS * self.dim * (self.numbers + self.categories + self._initial_rates.shape[1])
+        madds = self.events * self.dim * (self.numbers + len(self.sizes) + self._initial_rates.shape[1])
         return add_memory_cost(self, in_shape, Cost(madds=madds, work=2 * madds, depth=2))
+
+    @cached_property
+    def _scales(self) -> Array:
+        """The factor (V, 1) of each embedding. Rare values learn slowly, or they would identify the histories."""
+        ranks = np.concatenate([np.arange(size) for size in self.sizes or (1,)])
+        return FREQUENT_VALUES / (FREQUENT_VALUES + ranks[:, None])
 
     @cached_property
     def _initial_rates(self) -> Array:
