@@ -89,19 +89,19 @@ class TableScorer:
         for bag, (embedding, names) in enumerate(self.bags):
             own = p["concat_0"][f"sequential_{bag}"] if self.is_bagged else p
             vectors, *front, second, last = (own.get(name, {}) for name in names)
-            W, b = _separate_members(*front, members=len(last["W"]))
+            W, b = _separate_members(len(last["W"]), *front)
             embedded = embedding.forward(vectors, values, Ctx(keep=False))[0].astype(W.dtype, copy=False)
             tables = allocate_aligned((len(W), starts[-1], W.shape[2]), W.dtype)
             for j, (start, stop) in zip(repeated, pairwise(starts), strict=True):
                 at = embedding.locate_output(j)
                 np.matmul(embedded[: stop - start, at], W[:, at], out=tables[:, start:stop])
-            rest, at = embedding.embed_some_columns(vectors, x, varying)
-            layers = (W[:, at], b), (second["W"], second["b"]), (last["W"], last["b"])
+            rest, inputs = embedding.embed_some_columns(vectors, x, varying)
+            layers = (W[:, inputs], b), (second["W"], second["b"]), (last["W"], last["b"])
             outputs.append(run_members(rest.astype(W.dtype, copy=False), index, tables, *layers))
         return np.concatenate(outputs, axis=2)
 
 
-def _separate_members(first: Params, second: Params, members: int) -> Affine:
+def _separate_members(members: int, first: Params, second: Params) -> Affine:
     """Return the weights (K, D, H) and biases (K, H) of `Members` and `Dense`, or of a wide `Dense` and `Reshape`."""
     if "r" in first:
         return first["r"][:, :, None] * second["W"], np.tile(second["b"], (members, 1))

@@ -36,7 +36,7 @@ def run_members(x: Array, index: Array, tables: Array, first: Affine, second: Af
     W1, W2 = _pack(first[0]), _pack(second[0][None])
     arrays = map(np.ascontiguousarray, (x, index, tables, W1, first[1], W2, second[1], last[0].swapaxes(1, 2)))
     y = np.tile(last[1], (len(x), 1, 1))
-    _run_members(*arrays, allocate_aligned((2, ROWS, units), x.dtype), y)
+    _run_members(*[*arrays, allocate_aligned((2, ROWS, units), x.dtype), y])
     return y
 
 
