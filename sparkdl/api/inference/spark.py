@@ -23,7 +23,7 @@ from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
-from sparkdl.compiled.dispatch import is_left_to_size, iterate_with_numpy
+from sparkdl.compiled.dispatch import is_left_to_size, iterate_with_numpy, use_numpy_in_thread
 from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
@@ -116,7 +116,8 @@ def transform(
     for field in scorer.schema:
         column = F.col(struct)[field.name]
         as_vector = vectors and field.dataType == VECTOR and not scorer.outputs.plain_types
-        size = scorer.count_entries(field.name) if as_vector else 0
+        with use_numpy_in_thread():  # one row does not repay compiling on the driver
+            size = scorer.count_entries(field.name) if as_vector else 0
         metadata = {"metadata": {"ml_attr": {"num_attrs": size}}} if size else {}
         column = _convert_array_to_ml_vector(column) if as_vector else column
         columns.append(column.alias(outputs[field.name], **metadata))
