@@ -44,6 +44,7 @@ MAX_COMPUTED_SINGLY = 24  # more numbers or times of a column are encoded as an 
 NARROW_FLOATS = (pa.float16(), pa.float32())  # such a category is spelled differently as a Python float
 NULL_TYPES = (pa.null(), pa.float64(), pa.string())  # which any kind of column may have if it is empty
 SCALARS = (str, int, float, date, np.datetime64, type(None))
+Encodings = dict[tuple[type, Any], Sequence[float]]
 
 
 class RowEncoder:
@@ -157,7 +158,7 @@ def _unify_values(values: list[Any]) -> list[Any]:
     return values
 
 
-def _index_strings(feature: Feature, info: DataInfo) -> dict[tuple[type, Any], list[float]]:
+def _index_strings(feature: Feature, info: DataInfo) -> Encodings:
     """Return the index of each string of a small vocabulary, if cleaning leaves all of them as they are."""
     column, vocabulary = feature.column, feature.index_vocabulary
     is_plain = type(column.kind) is Category and column.source == "text" and column.scale is None
@@ -185,7 +186,7 @@ class RawColumnValueEncoder:
         self._companions = [each for each in used if each.column.origin == self._name]
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
         # The type is part of the key, because True == 1.
-        self._cache: dict[tuple[type, Any], list[float]] = {} if self._companions else _index_strings(feature, info)
+        self._cache: Encodings = {} if self._companions else _index_strings(feature, info)
         self._requests = 0
         self.misses = 0
 
