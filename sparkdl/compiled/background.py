@@ -20,9 +20,8 @@ from pathlib import Path
 
 import numpy as np
 
-from sparkdl.compiled.cache import ENVIRONMENT_FOLDER, _list_cache_roots, find_writable_folder, read_received_kernels
+from sparkdl.compiled.cache import ENVIRONMENT_FOLDER, _list_cache_roots, find_writable_folder
 from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested
-from sparkdl.compiled.fingerprint import _hash_portable_target, hash_compile_target
 from sparkdl.compiled.kernels import get_entry_point
 
 # The slowest to compile come first.
@@ -42,9 +41,9 @@ PROGRAM = f"import sys; sys.path[:] = sys.argv[1:]; import {__name__} as module;
 
 @functools.cache
 def compile_in_background() -> subprocess.Popen[bytes] | None:
-    """Start the process unless the host has compiled kernels or such a process already. Never raise."""
+    """Start the process unless the host has compiled kernels or such a process already. Never raise or import numba."""
     with suppress(OSError, ValueError):
-        if not are_kernels_requested() or _has_compiled_kernels() or _has_received_kernels():
+        if not are_kernels_requested() or has_compiled_kernels():
             return None
         lock_path = Path(tempfile.gettempdir(), f"sparkdl-{os.getuid()}-compiling.lock")
         with os.fdopen(os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as lock:
@@ -60,18 +59,10 @@ def compile_in_background() -> subprocess.Popen[bytes] | None:
     return None
 
 
-def _has_compiled_kernels() -> bool:
+def has_compiled_kernels() -> bool:
     """Return whether any cache holds the first common kernel. Finding this CPU's own folder would import numba."""
     roots = Path(sys.prefix, ENVIRONMENT_FOLDER), *_list_cache_roots(prefer_package=True)
     return any(any(root.glob(f"kernels-*/{COMMON_KERNELS[0]}-*.kernel")) for root in roots)
-
-
-def _has_received_kernels() -> bool:
-    """Return whether the driver has sent kernels for this CPU. numba is imported only if it has sent any."""
-    names = read_received_kernels()
-    if not names or not are_kernels_enabled():
-        return False
-    return any(name.split("/")[0].endswith((hash_compile_target(), str(_hash_portable_target()))) for name in names)
 
 
 def compile_common_kernels() -> None:

@@ -107,7 +107,7 @@ def receive_kernels(load: Callable[[], Mapping[str, Any]]) -> None:
     _load_received = load
 
 
-def read_received_kernels() -> Mapping[str, Any]:
+def _read_received_kernels() -> Mapping[str, Any]:
     """Return the cache files that this process has received, or none if their sender has removed them."""
     with suppress(OSError):
         return _load_received()
@@ -117,7 +117,7 @@ def read_received_kernels() -> Mapping[str, Any]:
 def _iter_file_contents(name: str) -> Iterator[tuple[Path, bytes]]:
     for folder in _iter_cache_folders():
         yield folder / name, read_trusted_file(folder / name)
-        yield folder / name, bytes(read_received_kernels().get(f"{folder.name}/{name}", b""))
+        yield folder / name, bytes(_read_received_kernels().get(f"{folder.name}/{name}", b""))
 
 
 def _make_cache_folder_name(target: str | None = None) -> str:

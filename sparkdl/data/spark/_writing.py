@@ -18,7 +18,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 
 from sparkdl._base.counting import COUNTER
-from sparkdl.compiled.background import compile_in_background
+from sparkdl.compiled.background import compile_in_background, has_compiled_kernels
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
@@ -154,7 +154,9 @@ class ShardJobs:
     ) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
         if (counter := COUNTER.get()) is not None:
             read = partial(_read_and_count, read, counter.tally)
-        return partial(_encode_partition, self.packings, table, read, placement, self.tables[table].is_validation)
+        df, _, is_validation = self.tables[table]
+        gets_kernels = not is_connect_session(df.sparkSession) and has_compiled_kernels()  # with the fit's broadcast
+        return partial(_encode_partition, self.packings, table, read, placement, is_validation, gets_kernels)
 
 
 def _plan_direct_read(table: InputTable) -> PyArrowParquetScan | ParquetRowRanges | None:
@@ -174,14 +176,15 @@ def _encode_partition(
     read: TableReader,
     placement: Placement,
     is_validation: bool | None,
+    gets_kernels: bool,
     batches: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
-    packing = packings.value[table]  # arrives with the driver's kernels
-    compile_in_background()
+    if not gets_kernels:
+        compile_in_background()
     rows = read(iter(batches))
     return _serialize_blocks(
-        encode_rows_and_group_by_shard(rows, packing, placement, get_partition_index(), is_validation)
+        encode_rows_and_group_by_shard(rows, packings.value[table], placement, get_partition_index(), is_validation)
     )
 
 
