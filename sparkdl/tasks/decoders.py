@@ -75,8 +75,15 @@ class OutputColumns:
         return replace(self, flag=f"{self.prediction}_{self.flag}") if is_taken else self
 
     def get_column_name(self, key: str) -> str:
-        """Return the name of a scorer's output, whose key is an attribute or an index into `class_probabilities`."""
-        return self.class_probabilities[int(key)] if key.isdecimal() else str(getattr(self, key) or "")
+        """Return the name of a scorer's output.
+
+        Its key is an attribute, an index into `class_probabilities`, or an attribute with a label as its suffix.
+        """
+        if key.isdecimal():
+            return self.class_probabilities[int(key)]
+        attribute = key if hasattr(self, key) else key.partition("_")[0]
+        name = str(getattr(self, attribute) or "")
+        return name and name + key.removeprefix(attribute)
 
 
 @dataclass(frozen=True)

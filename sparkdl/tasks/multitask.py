@@ -18,7 +18,7 @@ from sparkdl.nn.losses.multitask import Head, MultiTask, list_heads
 from sparkdl.nn.losses.standardized import has_affine_output, replace_innermost_loss, unwrap_loss
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.classification import expand_binary_probabilities
-from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
+from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train.metrics import AUC, Accuracy, LogLoss, MeanAbsoluteError, MeanSquaredError, Metric
 from sparkdl.train.metrics._per_label import LossRatio
@@ -63,11 +63,11 @@ class SeveralLabels(Task):
     def choose_metrics(self, loss: Loss) -> tuple[Metric, ...]:
         return (self.primary_metric,)
 
-    def choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
+    def list_evaluation_metrics(self, metrics: tuple[Metric, ...], data: DataInfo) -> tuple[Metric, ...]:
         sizes = {*map(len, _list_classes(data))}
         suits = {Accuracy(): any(sizes), LogLoss(): any(sizes), AUC(): 2 in sizes}
         suits |= dict.fromkeys((MeanSquaredError(), MeanAbsoluteError()), 0 in sizes)
-        return (*filter(suits.get, suits), self.primary_metric)
+        return (*metrics, *filter(suits.get, suits)) if metrics == (self.primary_metric,) else metrics
 
     def select_stored_metrics(self, metrics: tuple[Metric, ...]) -> tuple[Metric, ...]:
         return tuple(metric for metric in metrics if metric != self.primary_metric)
@@ -94,6 +94,9 @@ class SeveralLabels(Task):
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         return y, np.ones(len(y), bool)
 
+    def drop_undefined_metrics(self, results: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in results.items() if value == value}  # NaN if no row has the label
+
     def describe_view(self, data: DataInfo) -> object:
         return _list_classes(data)
 
@@ -109,41 +112,30 @@ class SeveralLabels(Task):
 
 @dataclass(frozen=True)
 class _LabelsDecoder(Decoder):
-    """Outputs a struct with each label's class or number. Its doubles, in order, are the result of `predict`."""
+    """Outputs all predicted values as a vector, and columns for each label's class and probabilities, or number."""
 
     heads: tuple[tuple[Head, tuple[Label, ...]], ...] = field(kw_only=True)
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
-        return {"prediction": self._build_struct(np.zeros((0, *self.shape))).type}
+        types = {"prediction": DOUBLE_LIST}
+        for head, classes in self.heads:
+            types[f"prediction_{head.name}"] = LABEL_TYPES[type(classes[0]) if classes else float]
+            types |= {f"probability_{name}": pa.float64() for name in self.targets[head.outputs] if classes}
+        return types
 
-    def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Any]:
-        return {"prediction": self._build_struct(y)}
+    def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
+        columns = {f"prediction_{head.name}": _decide(y[:, head.outputs], classes) for head, classes in self.heads}
+        return {"prediction": y, **columns, **{f"probability_{name}": y[:, i] for i, name in enumerate(self.targets)}}
 
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
-        labels = np.empty((len(y), len(self.heads)), object)
-        for head, classes in self.heads:
-            p = y[:, head.outputs]
-            labels[:, head.column] = np.array(classes, object)[_choose_class(p)] if classes else p[:, 0]
+        labels = np.column_stack([_decide(y[:, head.outputs], classes).astype(object) for head, classes in self.heads])
         labels[np.isnan(y).any(axis=1)] = None
         return labels
 
-    def _build_struct(self, y: Array) -> pa.StructArray:
-        fields = {}
-        for head, classes in self.heads:
-            p = y[:, head.outputs]
-            if not classes:
-                fields[head.name] = pa.array(p[:, 0], pa.float64())
-                continue
-            fields[head.name] = pa.array(classes, LABEL_TYPES[type(classes[0])]).take(_choose_class(p))
-            fields |= {
-                f"probability_{n}": pa.array(v, pa.float64())
-                for n, v in zip(self.targets[head.outputs], p.T, strict=True)
-            }
-        return pa.StructArray.from_arrays(list(fields.values()), list(fields))
 
-
-def _choose_class(p: Array) -> Array:
-    return np.asarray(expand_binary_probabilities(p).argmax(axis=1))
+def _decide(p: Array, classes: tuple[Label, ...]) -> Array:
+    """Convert one label's predictions (N, width) to its most probable classes or its numbers (N,)."""
+    return np.asarray(np.array(classes)[expand_binary_probabilities(p).argmax(axis=1)] if classes else p[:, 0])
 
 
 def _choose_loss(name: str, classes: tuple[Label, ...], given: Loss | None) -> Loss:

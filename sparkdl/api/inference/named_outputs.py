@@ -17,13 +17,16 @@ def predict_named_outputs(scorer: Scorer, batches: Iterable[pa.RecordBatch]) -> 
     """Score rows, and give each class probability, target, quantile or restored column its own column."""
     has_probabilities = scorer.predicts_probabilities and len(scorer.prediction_shape) <= 1
     classes = name_label_columns("probability", scorer.output_labels if has_probabilities else ())
-    outputs = OutputColumns(probability="", plain_types=True, class_probabilities=classes)
+    outputs = OutputColumns(plain_types=True, class_probabilities=classes)
+    outputs = replace(outputs, probability="") if scorer.predicts_probabilities else outputs
     scorer = replace(scorer, outputs=outputs)
     schema = scorer.arrow_schema
     scored = pa.chunked_array(scorer.score_batches(batches), pa.struct(schema)).combine_chunks()
     columns: dict[str, pa.Array] = {}
     for key, values in zip(schema.names, scored.flatten(), strict=True):
         name = outputs.get_column_name(key)
+        if key == "prediction" and any(other.startswith("prediction_") for other in schema.names):
+            continue  # each label has its own columns
         if pa.types.is_struct(values.type):
             columns |= {field.name: part for field, part in zip(values.type, values.flatten(), strict=True)}
         elif pa.types.is_list(values.type) and scorer.targets and not has_probabilities:

@@ -168,7 +168,8 @@ class Scorer:
     def arrow_schema(self) -> pa.Schema:
         """Arrow schema of the output columns, with fields named after the attributes of `OutputColumns`."""
         types = dict(self._decoder.get_column_types(self.outputs))
-        if not types.keys() <= {*DECODED_COLUMNS}:
+        own = {key for key in types if not key.startswith(("prediction_", "probability_"))}  # those are per label
+        if not own <= {*DECODED_COLUMNS}:
             raise ConfigError(
                 f"A decoder's columns must be among {', '.join(DECODED_COLUMNS)}; got {', '.join(types)}. Put several "
                 "values into one list column."

@@ -42,7 +42,8 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     for name in wanted:
         if name not in available:
             raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
-    selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
+    families = {name.partition("_")[0] for name in wanted}  # such as "prediction" for "prediction_clicked"
+    selected: dict[str, Any] = {name: name if name in families else "" for name in available if "_" not in name}
     scorer = replace(scorer, outputs=OutputColumns(**selected))
     if scorer.row_cost.is_expensive:
         tasks = TEXT_WAVES * count_slots(spark)

@@ -17,6 +17,7 @@ from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import sum_metrics, sum_over_data_shards
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.nn.losses.multitask import list_heads
 from sparkdl.storage.figures import save_figure
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.metrics.base import divide_or_zero
@@ -165,6 +166,8 @@ def _format_optional_metric(value: float | None) -> str:
 def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
     """Compute a binary classifier's calibration in one pass over the data."""
     model = scorer.model
+    if list_heads(model.loss):
+        raise ConfigError(f"Calibration requires one label; got {scorer.data.spec.label_name}. Call evaluate.")
     try:
         metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
     except ValueError as e:

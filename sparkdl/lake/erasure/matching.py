@@ -46,7 +46,8 @@ class RowMatcher:
         own_keys = (config.monitor and config.monitor.key) or spec.key
         self.keys, self._has_histories = task.describe_prediction_keys(own_keys)
         self._features = () if self._has_histories else spec.features
-        self._outputs = {VERSION, task.result_column, "probability", *spec.label_columns} - {*self.keys}
+        predicted = (f"{task.result_column}_{name}" for name in spec.label_columns)
+        self._outputs = {VERSION, task.result_column, "probability", *spec.label_columns, *predicted} - {*self.keys}
         self._is_in_lake = cache(self._search_lake)
         self._read_lake = lru_cache(2)(self._collect_lake)
 

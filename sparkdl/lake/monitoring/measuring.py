@@ -245,7 +245,8 @@ class _ScoredRows:
         if self._scorer is None or any((LABEL + name,) not in columns for name in self._scorer.labels.columns):
             return None
         labels = pa.table({name: columns[LABEL + name,] for name in self._scorer.labels.columns})
-        return None if labels[0].null_count == len(labels) else self._scorer.labels.read(labels)
+        is_empty = all(labels[name].null_count == len(labels) for name in self._scorer.labels.data.spec.label_columns)
+        return None if is_empty else self._scorer.labels.read(labels)
 
     def _summarize(self, values: Array) -> Array:
         """Reduce each prediction to the probability of the second of two classes, the likeliest class or its mean."""

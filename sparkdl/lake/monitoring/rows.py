@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Collection, Mapping, Sequence
 from functools import reduce
-from operator import and_
+from operator import and_, or_
 from typing import NamedTuple
 
 from pyspark.sql import Column, DataFrame
@@ -84,8 +84,6 @@ def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
     if isinstance(kind, ArrayType | UserDefinedType) or is_stored_vector:
         values = column.getField("values") if is_stored_vector else _unwrap_vector(rows, name)
         return rows.withColumn(VALUES, values.cast("array<double>"))
-    if isinstance(kind, StructType) and (doubles := [f.name for f in kind if isinstance(f.dataType, DoubleType)]):
-        return rows.withColumn(VALUES, F.when(column.isNotNull(), F.array(*map(column.getField, doubles))))
     return rows
 
 
@@ -124,16 +122,19 @@ def use_own_labels(rows: DataFrame, columns: Sequence[str], ignored: Collection[
     return rows.select("*", *(F.when(is_used, quote_column(name)).alias(LABEL + name) for name in columns))
 
 
-def join_labels(rows: DataFrame, later: DataFrame, keys: Sequence[str], columns: Sequence[str]) -> DataFrame:
+def join_labels(
+    rows: DataFrame, later: DataFrame, keys: Sequence[str], columns: Sequence[str], masked: Collection[str] = ()
+) -> DataFrame:
     """Add the label `columns` from the nearest partition of `later` that has all of them for the row's key.
 
     `later` is a result of `assign_outcomes`. A key with several different labels is AMBIGUOUS. Its rows get none,
-    unless they have their own from `use_own_labels`.
+    unless they have their own from `use_own_labels`. Of the `masked` columns, one suffices.
     """
     has_own_labels = LABEL + columns[0] in rows.columns
     labels = F.struct(*(quote_column(name).alias(f"v{i}") for i, name in enumerate(columns)))
     names = [name for name in later.columns if name == SCORED or name.startswith(KEY)]
-    is_labeled = reduce(and_, (quote_column(name).isNotNull() for name in columns))
+    has_any = reduce(or_, (quote_column(name).isNotNull() for name in masked or columns))
+    is_labeled = reduce(and_, (quote_column(name).isNotNull() for name in columns if name not in masked), has_any)
     # Structs compare field by field, so both are from the nearest partition, with its lowest and its highest label.
     low = F.min(F.struct(F.col(DISTANCE).alias("distance"), labels.alias("labels"))).getField("labels")
     high = F.max(F.struct((-F.col(DISTANCE)).alias("distance"), labels.alias("labels"))).getField("labels")

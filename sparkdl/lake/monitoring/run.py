@@ -137,6 +137,7 @@ class MonitorRun:
         self._column = "probability" if has_probabilities else task.result_column
         spec = config.data.spec
         self._labels = (*spec.label_columns, *filter(None, [spec.weight])) if task.needs_label_column else ()
+        self._masked = {*model.data.spec.label_tasks}.intersection(self._labels)
         # A request log holds text, which evaluation would refuse as a weight or as a numeric class.
         has_numeric_classes = any(not isinstance(label, str) for label in model.data.classes)
         self._numeric_labels = {*filter(None, [spec.weight]), *(spec.label_columns if has_numeric_classes else ())}
@@ -301,7 +302,7 @@ class MonitorRun:
         return rows
 
     def _join_outcomes(self, rows: DataFrame, later: DataFrame) -> DataFrame:
-        return join_labels(rows, later, self._keys, self._labels)
+        return join_labels(rows, later, self._keys, self._labels, self._masked)
 
     def _list_partitions_without_inputs(self, measured: Sequence[Measurement]) -> dict[str, str]:
         """Return the version that scored each partition whose inputs only the lake has."""

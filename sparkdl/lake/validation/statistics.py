@@ -23,7 +23,7 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.sampling import sample_strings
 from sparkdl.data.spark.statistics import collect_statistics
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.string_columns import LEVELS, choose_unit, is_formatted
@@ -282,6 +282,9 @@ def classify_columns(
         categorical = kind in ("string", "boolean") if declared is None else declared.drift_group == "categories"
         if name in spec.label_columns:
             categorical = target == "classes" or kind == "boolean" or (kind == "string" and has_tags)
+            if spec.task_name == MULTITASK or len({types[each] for each in spec.label_columns}) > 1:
+                own = spec.label_tasks.get(name)
+                categorical = own == "classification" if own else kind in ("boolean", "string")
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
     return ColumnNamesByType(*(tuple(names) for names in groups.values())), contents
 

@@ -208,7 +208,7 @@ def _score(model: TrainedModel, table: pa.Table) -> _Scored | None:
     if model.data.classes and y.ndim == 1 and predictions.shape[1] > 1:
         y = y[:, None] == np.arange(predictions.shape[1])
     targets = y.reshape(len(y), -1).astype(np.float64)
-    if targets.shape[1] not in (1, predictions.shape[1]):
+    if targets.shape[1] not in (1, predictions.shape[1]) or np.isnan(targets).any():
         return None
     return _Scored(predictions, np.broadcast_to(targets, predictions.shape))
 
