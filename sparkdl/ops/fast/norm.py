@@ -6,6 +6,7 @@ rows that the previous pass left in the cache.
 
 from __future__ import annotations
 
+import functools
 import math
 from typing import Any
 
@@ -47,24 +48,29 @@ def channel_sum(x: Array) -> Any:
 
 def sum_axes(x: Array, axes: Shape, factors: Array | None = None) -> Any:
     """Sum x, or its product with `factors`, over axes that are adjacent in memory and not the innermost."""
-    least = MIN_SUMMED if 0 in axes else MIN_STACKED
-    if x.size < least or not axes or not supports_dtypes(x, x if factors is None else factors):
+    is_alike = factors is None or (factors.shape == x.shape and factors.dtype == x.dtype)
+    if not (plan := _plan_sum(x.shape, x.strides, axes)) or not is_alike or not supports_dtypes(x):
         return NotImplemented
-    order = sorted(range(x.ndim), key=lambda axis: -x.strides[axis])
-    kept = [axis not in axes for axis in order]
-    first = kept.index(False)
-    dense = x.transpose(order)
-    channels = math.prod(dense.shape[first + len(axes) :])
-    is_dense = dense.flags.c_contiguous and (factors is None or factors.shape == x.shape)
-    groups = math.prod(dense.shape[:first])
-    if not is_dense or not all(kept[first + len(axes) :]) or channels < MIN_CHANNELS or x.size < groups * least:
+    order, inverse, groups, channels, shape = plan
+    if not (dense := x.transpose(order)).flags.c_contiguous:
         return NotImplemented
     rows = dense.reshape(-1, channels)
     others = rows[:0] if factors is None else np.ascontiguousarray(factors.transpose(order)).reshape(rows.shape)
     totals = np.zeros((groups, channels))
     _sum_columns(rows, others, totals)
-    shape = [n if is_kept else 1 for n, is_kept in zip(dense.shape, kept, strict=True)]
-    return totals.astype(x.dtype).reshape(shape).transpose(np.argsort(order))
+    return totals.astype(x.dtype).reshape(shape).transpose(inverse)
+
+
+@functools.lru_cache(maxsize=1024)
+def _plan_sum(shape: Shape, strides: Shape, axes: Shape) -> tuple[Any, ...] | None:
+    """Return the memory order, its inverse, the numbers of matrices and columns, and the sum's shape in that order."""
+    order = sorted(range(len(shape)), key=lambda axis: -strides[axis])
+    first = min(map(order.index, axes), default=0)
+    groups, channels = (math.prod(shape[axis] for axis in part) for part in (order[:first], order[first + len(axes) :]))
+    is_small = channels < MIN_CHANNELS or math.prod(shape) < max(groups, 1) * (MIN_SUMMED if 0 in axes else MIN_STACKED)
+    if is_small or not axes or {*order[first : first + len(axes)]} != {*axes}:
+        return None
+    return order, np.argsort(order).tolist(), groups, channels, [1 if axis in axes else shape[axis] for axis in order]
 
 
 def channel_sums_and_square_sums(x: Array) -> Any:

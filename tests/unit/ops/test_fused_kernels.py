@@ -164,8 +164,9 @@ def test_fused_activations_keep_their_relative_precision_and_nan(activation, dty
 
 
 @pytest.mark.parametrize("axes", [(2, 3), (0, 2, 3), (0,), (2,), (1,), (0, 3)])
-def test_sums_over_axes_match_numpy_in_any_memory_order(axes):
-    x = draw(3, 23, 21, 19).transpose(0, 3, 1, 2)
+@pytest.mark.parametrize("shape", [(3, 23, 21, 19), (5, 3, 2, 19), (1, 9, 1, 8)])
+def test_sums_over_axes_match_numpy_in_any_memory_order(shape, axes):
+    x = draw(*shape).transpose(0, 3, 1, 2)
     factors = (None, x.copy("K") + 1, x.copy("C"), x[:1], x > 0)
     assert_kernels_match_numpy(lambda: [sum_axes(a, axes, b) for a in (x, x.copy("C"), x[::-1]) for b in factors])
 
