@@ -48,8 +48,8 @@ def folders(tmp_path_factory):
     return {folder.name: str(folder) for folder in root.iterdir()}
 
 
-def fit(net, rows=TEXTS, int8=None, **options):
-    training = {"dashboard": False, "int8": int8}
+def fit(net, rows=TEXTS, int8=None, precision=None, **options):
+    training = {"dashboard": False, "int8": int8} | ({"precision": precision} if precision else {})
     options = {"label": "y", "epochs": 3, "batch_size": 80, "workers": 1} | options
     return sparkdl.fit(rows, net, training=training, callbacks=[sparkdl.Progress(quiet=True)], **options)
 
