@@ -82,7 +82,7 @@ def fit(
     label: str | Sequence[str] | None = None,
     features: str | Sequence[str] | None = None,
     exclude: str | Sequence[str] = (),
-    task: str | None = None,
+    task: str | Mapping[str, str] | None = None,
     epochs: int | None = None,
     batch_size: int | None = None,
     lr: float | None = None,
@@ -137,7 +137,7 @@ def fit(
         features: The feature columns. Defaults to all other usable columns.
         exclude: Columns to leave out, such as ids.
         task: "classification", "regression" or another task of `DataSpec`. Defaults to the one that `loss` or else the
-            values of `label` imply.
+            values of `label` imply. A dict gives each of several labels its own task.
         epochs: Short for `training={"epochs": ...}`.
         batch_size: Short for `training={"batch_size": ...}`. It counts the rows of all workers.
         lr: Short for `optimizer={"lr": ...}`.

@@ -21,7 +21,7 @@ from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train.metrics import AUC, Accuracy, LogLoss, MeanAbsoluteError, MeanSquaredError, Metric
-from sparkdl.train.metrics._per_label import LossRatio
+from sparkdl.train.metrics.loss_ratio import LossRatio
 
 PRIOR_WEIGHT = 1e-9  # of each class in the baseline, which keeps the loss of an absent class finite
 

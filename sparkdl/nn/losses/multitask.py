@@ -104,5 +104,4 @@ class MultiTask(Loss):
 
 def list_heads(loss: Loss) -> list[Head]:
     """Return the labels of a fitted `MultiTask` within its wrappers, or [] for any other loss."""
-    inner = unwrap_loss(loss)
-    return inner._heads if isinstance(inner, MultiTask) else []
+    return getattr(unwrap_loss(loss), "_heads", [])
