@@ -155,7 +155,7 @@ def _bind_small_product(product: _Product) -> Callable[..., Array]:
         y += bias if x.ndim == 2 else bias[0]
         y = y if residual is None else y + residual
         if product.activation == "relu":
-            return np.maximum(y, zero, out=y)
+            return np.asarray(np.maximum(y, zero, out=y))
         return apply_epilogue(y, epilogue) if product.activation else y
 
     return multiply
