@@ -93,7 +93,7 @@ def attach_events(
                 "Read a file first, as with spark.read.parquet or pandas.read_parquet."
             )
     if is_spark_frame(rows):
-        from sparkdl.data.event_join.spark import join_on_spark  # the local join needs no PySpark
+        from sparkdl.data.spark.event_join import join_on_spark  # the local join needs no PySpark
 
         if not is_spark_frame(events):
             table = to_arrow_table(events)

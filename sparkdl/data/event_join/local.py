@@ -24,8 +24,8 @@ CHUNK_EVENTS = 1 << 18  # per chunk of the result, which bounds the temporary ar
 
 def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.ChunkedArray:
     """Return the list of events of each row. Both arguments are pandas DataFrames or Arrow tables."""
-    rows = _read_columns(row_data, [*join.key, join.time])
-    events = _read_columns(event_data, [*join.event_key, join.event_time, *(join.fields or ())], join.fields is None)
+    rows = _read_columns(row_data, join.time, join.key)
+    events = _read_columns(event_data, join.event_time, [*join.event_key, *(join.fields or ())], join.fields is None)
     types = [{name: values.type for name, values in each.items()} for each in (rows, events)]
     fields = join.select_fields(types[1])
     clock, delay = join.choose_clock(*types)
@@ -63,13 +63,16 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
     return pa.chunked_array(chunks)
 
 
-def _read_columns(data: Any, names: Sequence[str], reads_all: bool = False) -> dict[str, pa.Array]:
-    """Read the named columns, and optionally all others, as plain arrays."""
+def _read_columns(data: Any, time: str, names: Sequence[str], reads_all: bool = False) -> dict[str, pa.Array]:
+    """Read the time and the named columns, and optionally all others, as plain arrays."""
+    names = [time, *names]
     present = data.column_names if isinstance(data, pa.Table) else list(getattr(data, "columns", ()))
     others = [name for name in present if isinstance(name, str) and name.lower() not in map(str.lower, names)]
     names = list(dict.fromkeys([*names, *(others if reads_all else ())]))
     table = to_arrow_table(data, names)
     require_columns_exactly_once(names, table.column_names)
+    if getattr(table[time].type, "extension_name", "") == "pandas.period":
+        raise DataError(f"column {time!r} holds periods. Use dt.start_time for rows, and dt.end_time for events.")
     columns = {}
     for name in names:
         values = table[name].cast(pa.large_string()) if is_text(table[name].type) else table[name]
@@ -77,6 +80,8 @@ def _read_columns(data: Any, names: Sequence[str], reads_all: bool = False) -> d
         if pa.types.is_timestamp(values.type):  # Spark's precision
             values = values.cast(pa.timestamp("us", values.type.tz), safe=False)
         columns[name] = values
+    if pa.types.is_floating(table[time].type) and table[time].null_count == len(table):  # as pandas types no values
+        columns[time] = pa.nulls(len(table))
     return columns
 
 

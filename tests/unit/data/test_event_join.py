@@ -72,6 +72,7 @@ def test_zone_places_the_start_of_a_date():
 
 def test_empty_tables():
     assert attach(events=ORDERS[:0])["events"].tolist() == [[], [], []]
+    assert attach(events=pd.DataFrame({"user": [], "day": []}))["events"].tolist() == [[], [], []]
     assert attach(rows=ROWS[:0])["events"].tolist() == []
 
 
@@ -97,6 +98,7 @@ def test_one_key_with_a_million_events():
         ({"events": ORDERS.assign(day="03/10/2024")}, "ISO 8601.*03/10/2024"),
         ({"events": ORDERS.assign(user=True)}, "'user' of the events has type bool"),
         ({"events": ORDERS.assign(n=[[1]] * 3), "fields": "n"}, "'n' is nested"),
+        ({"rows": ROWS.assign(day=ROWS.day.dt.to_period("M"))}, "'day' holds periods"),
         ({"events": "orders.csv"}, "events must be.*got str"),
     ],
 )
