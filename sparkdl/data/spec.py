@@ -6,7 +6,7 @@ import math
 import reprlib
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, ClassVar, Literal, Protocol
+from typing import Any, ClassVar, Literal, Protocol, cast
 
 import numpy as np
 import pyarrow as pa
@@ -360,7 +360,7 @@ class DataSpec:
     @property
     def task_name(self) -> str | None:
         """The name in `task`, or None for the two names that only set `target` and that a loss overrules."""
-        name = self.task if isinstance(self.task, str | None) else self.task.name
+        name = self.task if isinstance(self.task, str | None) else cast(_NamedTask, self.task).name
         return None if name in TARGETS else name
 
     @property
@@ -371,12 +371,12 @@ class DataSpec:
     @property
     def task_state(self) -> dict[str, Any] | None:
         """What the attached task has learned from the data, if anything."""
-        return None if isinstance(self.task, str | None) else self.task.to_json()
+        return None if isinstance(self.task, str | Mapping | None) else self.task.to_json()
 
     @property
     def _target_maker(self) -> _NamedTask | None:
         """The attached task if it computes the targets in place of a label column, and otherwise None."""
-        return None if isinstance(self.task, str | None) or self.task.needs_label else self.task
+        return None if isinstance(self.task, str | Mapping | None) or self.task.needs_label else self.task
 
     def restrict_labels(self, loss: _RestrictedLoss) -> DataSpec:
         """Return a spec for which a row is invalid if its label is outside the domain of `loss`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
@@ -47,7 +48,7 @@ class SeveralLabels(Task):
         names = data.spec.label_columns
         if not {len(given.losses), len(given.weights)} <= {0, len(names)}:
             raise InvalidValueError(f"MultiTask needs one loss and weight for each of {list(names)}; got {given}.")
-        losses = list(map(_choose_loss, names, _list_classes(data), given.losses or [None] * len(names)))
+        losses = list(map(_choose_loss, names, _list_classes(data), given.losses or itertools.repeat(None)))
         units = [1.0] * len(names)
         for i, classes in enumerate(_list_classes(data)):
             if data.target_scale is not None and not classes:

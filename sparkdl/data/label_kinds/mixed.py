@@ -71,7 +71,7 @@ def _read_column(batch: LabelBatch, name: str) -> Array:
         index = {_fold(label): i for i, label in enumerate(classes)} | {"nan": np.nan}
         encoded = values.dictionary_encode()
         codes = [index.get(_fold(label), len(classes)) for label in encoded.dictionary.to_pylist()]
-        return np.array([*codes, np.nan])[encoded.indices.fill_null(-1).to_numpy()]
+        return np.asarray(np.take([*codes, np.nan], encoded.indices.fill_null(-1).to_numpy()))
     numbers = parse_floats_recording_invalid(name, batch.standardize(values), batch.problems) if is_string else values
     y = to_numpy_vector(numbers, np.float64) + 0.0  # -0.0 equals 0.0
     y[null_mask(values) | np.isnan(y)] = np.nan  # one bit pattern, for the row's hash

@@ -44,7 +44,7 @@ class Numbers(LabelKind):
         largest = get_max_float(spec.dtype)
         if len(names) > 1:
             for name in (name for name in names if not is_number(get_logical_type(schema.field(name).type))):
-                remedy = "Convert it to 0 and 1, or train a separate model for its classes."
+                remedy = 'Convert it to 0 and 1, or set the task "multitask" and omit the loss.'
                 raise build_type_error(name, schema, "each of several labels must be a number or a boolean", remedy)
             return StorageField(names, "scalars", "float64", (len(names),), largest=largest)
         kind = get_label_type(spec, schema)

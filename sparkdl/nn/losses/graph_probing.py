@@ -46,7 +46,7 @@ def takes_binary_logits(loss: GraphLoss) -> bool:
 def depends_on_padding(loss: GraphLoss) -> bool:
     """Return whether the loss of lists changes, or fails, if they are padded."""
     length, *rest = infer_joined_shape(loss._graph.inputs[:-1])
-    z = np.random.default_rng(0).uniform(*sorted(PROBABILITIES), (ROWS, 2 * length, *rest))
+    z = np.random.default_rng(0).uniform(min(PROBABILITIES), max(PROBABILITIES), (ROWS, 2 * length, *rest))
     y = np.indices((ROWS, length)).sum(0) % 2.0
 
     def evaluate(scores: Array) -> float:

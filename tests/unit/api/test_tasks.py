@@ -169,7 +169,7 @@ def test_top_k_agrees_with_recall_at_k():
         (["amount", "visits"], {"loss": "quantile"}, "needs a single target"),
         ("x", {"loss": "poisson", "data": {"features": ["size"]}}, "Poisson needs targets >= 0"),
         (["amount", "visits"], {}, "for regression a loss such as"),
-        (["up", "grade"], {}, "must be a number or a boolean"),
+        (["up", "grade"], {"loss": "binary_cross_entropy"}, "must be a number or a boolean"),
         (["up", "big"], {"loss": "softmax_cross_entropy"}, "cannot predict several labels"),
         (["up", "x"], {}, "both a feature and the label"),
         ("tags", {"data": {"tags": [1]}}, "needs lists of integers"),
