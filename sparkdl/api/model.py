@@ -40,7 +40,7 @@ from sparkdl.data.text.encoders import (
     set_generation_options,
 )
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_to_json
-from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError, SparkdlError
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer
@@ -154,15 +154,16 @@ class TrainedModel:
 
     @binds_columns
     def predict_labels(self, x: Features) -> Array:
-        """Predict the most likely class of each row.
+        """Predict the most likely class of each row, or the class that `with_threshold` decides.
 
         Args:
             x: Input rows in any form that `predict` accepts.
 
         Returns:
             Labels of shape (N,), with the type they had in training. Invalid rows that the model skips are None. For a
-                multi-label model, each entry is a list of the labels with a probability above 0.5. An anomaly detector
-                gives True for the rows whose score exceeds `threshold`, and a segmentation model masks (N, H, W).
+                multi-label model, each entry is a list of the labels with a probability above 0.5, or of at least
+                `threshold`. An anomaly detector gives True for the rows whose score exceeds `threshold`, and a
+                segmentation model masks (N, H, W).
                 A tagger gives a list of tags for a list of words or steps. For a string it gives a list of entities,
                 each a dict with "label", "start", "end", "text" and "score".
                 A PyTorch module with one class per position gives a list for each row.
@@ -232,6 +233,9 @@ class TrainedModel:
     def __repr__(self) -> str:
         prediction = self.bound_task.describe_prediction(self.model.loss, self.data)
         parts = [*self._format_quality(), f"{self.model.layout.num_parameters:,} parameters"]
+        if (rule := self.data.threshold) and self.bound_task.is_classification:
+            label = "" if rule.positive is None else f" for {self.scorer.classes[rule.positive]!r}"
+            parts.append(f"threshold {rule.value:.4g}{label}")
         return f"<TrainedModel that {prediction}: {', '.join(parts)}>"
 
     def _repr_html_(self) -> str:
@@ -302,8 +306,52 @@ class TrainedModel:
 
     @property
     def threshold(self) -> float | None:
-        """The score above which an anomaly detector flags a row. None unless it was trained with `contamination`."""
-        return self.bound_task.get_threshold(self.model.loss)
+        """The value from `with_threshold`, or from an anomaly detector's `contamination`. Otherwise None."""
+        return self.bound_task.get_threshold(self.model.loss, self.data)
+
+    def with_threshold(
+        self,
+        source: float | Dataset | None,
+        /,
+        *,
+        precision: float | None = None,
+        recall: float | None = None,
+        costs: tuple[float, float] | None = None,
+        positive: Label | None = None,
+    ) -> TrainedModel:
+        """Set the probability from which a class or a tag is predicted, or the score above which a row is an anomaly.
+
+        The probabilities do not change, and need not be calibrated: a goal is met by counting the rows, with their
+        weights. All tags share one threshold, and are counted together. A further fit starts without a threshold.
+
+        Args:
+            source: The threshold, or labelled rows to choose it on, as for `evaluate`. The model should not have
+                trained on them. None removes the threshold.
+            precision: Choose the highest recall with at least this precision.
+            recall: Choose the highest threshold with at least this recall.
+            costs: Choose the lowest total cost, given the costs of a false positive and of a false negative.
+            positive: The class that the threshold applies to. Below it, the most probable other class is predicted.
+                Defaults to the second of two classes, unless that is a name such as "ok" and the more frequent one.
+
+        Returns:
+            A new model, which applies the threshold wherever it predicts or evaluates labels, and keeps it when saved.
+
+        Raises:
+            ConfigError: If the model has no such decision, the positive class is unclear, or an argument is invalid.
+            DataError: If the rows are invalid or of one class, or no threshold reaches the precision.
+
+        Example:
+            >>> import sparkdl
+            >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, [0, 1] * 50, "mlp")
+            >>> model.with_threshold(([[-1.0], [1.0]], [1, 0]), recall=1.0).predict_labels([[-1.0]]).tolist()
+            [1]
+        """
+        from sparkdl.api.inspection.thresholds import create_threshold, set_threshold
+
+        if source is None and all(each is None for each in (precision, recall, costs, positive)):
+            return set_threshold(self, None)
+        threshold = create_threshold(self, source, positive, precision=precision, recall=recall, costs=costs)
+        return set_threshold(self, threshold)
 
     @binds_columns
     def transform(
@@ -743,7 +791,7 @@ class TrainedModel:
             Values by metric name. Rows whose label is not in `classes` count as errors, but have no loss. They are
             counted under "unseen_label_rows". With several `targets`, each also gets its own values, under
             "metric/target". A model of histories, such as a forecaster, is scored on the end of each history, and its
-            baseline under "baseline_metric".
+            baseline under "baseline_metric". A classifier's `threshold` adds "precision" and "recall".
 
         Raises:
             ConfigError: If `label` is given for a model of histories, of pairs of texts or of several label columns,
@@ -756,7 +804,7 @@ class TrainedModel:
             >>> model.evaluate(([[-1.0], [1.0]], ["left", "left"]))["accuracy"]
             0.5
         """
-        from sparkdl.api.inspection.evaluate import convert_metrics, evaluate
+        from sparkdl.api.inspection.evaluate import DECISION_METRICS, add_missing_metrics, convert_metrics, evaluate
 
         if np.ndim(workers):
             raise ConfigError(
@@ -771,7 +819,10 @@ class TrainedModel:
         task = self.bound_task
         rows = task.open_frame(convert_frame(data, self.data.spec))
         scorer = Scorer(self.model, self.params, self.data)
-        chosen = convert_metrics(scorer, metrics) or task.list_evaluation_metrics(self.metrics, self.data)
+        own = task.list_evaluation_metrics(self.metrics, self.data)
+        if self.data.threshold is not None and task.is_classification:
+            own = add_missing_metrics(own, *DECISION_METRICS)
+        chosen = convert_metrics(scorer, metrics) or own
         return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, chosen, workers)
 
     def _with_label(self, label: str) -> TrainedModel:
@@ -832,20 +883,24 @@ class TrainedModel:
         return compute_calibration(self.scorer, convert_frame(data, self.data.spec), workers)
 
     @binds_columns
-    def report(self, data: Dataset | None = None) -> ModelReport:
+    def report(self, data: Dataset | None = None, *, key: str | Sequence[str] | None = None) -> ModelReport:
         """Build a self-contained HTML report of the model and its training.
 
         Args:
-            data: Optional labelled rows. A sample of up to 20,000 adds a few decoded inputs, a confusion matrix,
+            data: Optional labelled rows. The report then leads with their metrics and, for a yes-or-no decision, charts
+                of lift and thresholds. A sample of up to 20,000 adds a few decoded inputs, a confusion matrix,
                 calibration, the worst predictions and feature importance.
+            key: The columns that identify the worst rows. Defaults to the fit's `key`, or else to the columns that are
+                named like an ID and are no features.
 
         Returns:
             A report that displays in a notebook and has a `save` method.
 
         Raises:
-            DataError: If `data` has no valid rows.
+            DataError: If `data` has no valid rows, or lacks a column of `key`.
         """
-        from sparkdl.api.inspection.report import build_report
+        from sparkdl.api.inspection.performance import describe_performance
+        from sparkdl.api.inspection.report import build_report, can_analyze_errors
 
         data = convert_frame(data, self.data.spec)
         outcome = self._describe_outcome()
@@ -853,8 +908,14 @@ class TrainedModel:
         if evaluation is not None:
             outcome["evaluation"] = stringify_non_finite(evaluation)
             data = None
+        if can_analyze_errors(self.data.spec, data):
+            data = open_source(data).data
+            try:
+                outcome["performance"] = stringify_non_finite(describe_performance(self, data))
+            except SparkdlError as e:  # the sample may still have rows to show
+                inform(log, "the report has no metrics of its rows: %s", e)
         scorer = Scorer(self.model, self.params, self.data)
-        return build_report(scorer, self.history, self.record, data, outcome=outcome)
+        return build_report(scorer, self.history, self.record, data, outcome=outcome, key=key)
 
     def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Save the model as a folder that `sparkdl.load` can read.
@@ -913,8 +974,10 @@ class TrainedModel:
         indices, and times are sine and cosine pairs. The output matches `predict`. An autoencoder has the outputs
         "numbers", "categories" and "times" instead, whose columns the second file lists.
 
-        The JSON file lists the `classes` or the `label_unit`, an anomaly detector's `threshold`, and each input's
-        `kind`, `dtype` and any `unit`. Encode each input according to its kind:
+        A classifier with a `threshold` has a second output, "prediction": the index of the class, or 0 or 1 per tag.
+
+        The JSON file lists the `classes` or the `label_unit`, any `threshold` with its `positive` class index, and each
+        input's `kind`, `dtype` and any `unit`. Encode each input according to its kind:
 
         - "number", shape (N, 1) or the sample shape: the raw value, or NaN if it is missing.
         - "sequence", shape (N, length, 1): the last values of the list, padded with NaN at the front.

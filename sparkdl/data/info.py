@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +27,7 @@ from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.lengths import RowLengths
 from sparkdl.data.text.values import max_batch_rows
+from sparkdl.data.threshold import DecisionThreshold
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
@@ -56,6 +57,7 @@ class DataInfo:
         vectors: Spark ML attribute metadata of the training columns.
         profile: Statistics of a sample of the inputs, for planning a fit. They are not saved.
         lengths: The token counts of the training rows, if a transformer in the network reads them.
+        threshold: The decision threshold from `TrainedModel.with_threshold`, or None.
     """
 
     spec: DataSpec
@@ -74,6 +76,7 @@ class DataInfo:
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     profile: InputProfile | None = field(default=None, kw_only=True, compare=False, repr=False)
     lengths: RowLengths | None = field(default=None, kw_only=True, compare=False, repr=False)
+    threshold: DecisionThreshold | None = field(default=None, kw_only=True)
     # The image columns that held paths in training, and may therefore do so in requests.
     _path_columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     _label_summary: LabelSummary = field(default=LabelSummary(), kw_only=True, compare=False, repr=False)
@@ -207,6 +210,7 @@ class DataInfo:
             "vectors": dict(self.vectors),
             **({"path_columns": list(self._path_columns)} if self._path_columns else {}),
             **({"lengths": self.lengths.to_json()} if self.lengths else {}),
+            **({"threshold": asdict(self.threshold)} if self.threshold else {}),
             **({"task": state} if (state := self.spec.task_state) is not None else {}),
         }
 
@@ -238,6 +242,7 @@ class DataInfo:
             detected=dict(data.get("detected", {})),
             vectors=dict(data.get("vectors", {})),
             lengths=RowLengths.from_json(data["lengths"]) if "lengths" in data else None,
+            threshold=DecisionThreshold(**data["threshold"]) if "threshold" in data else None,
             _path_columns=tuple(data.get("path_columns", ())),
         )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import math
 import os
 import posixpath
@@ -13,6 +14,7 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl._base.credentials import mask_keys_in_errors, redact
+from sparkdl._base.logs import question
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.errors import ConfigError, DataError
@@ -33,6 +35,8 @@ from sparkdl.lake.run.selection import Ancestry, DataSelector
 from sparkdl.lake.sources.base import guard_reads
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 from sparkdl.tasks.registry import get_task
+
+log = logging.getLogger(__name__)
 
 LAST_VALUES = {"date": "9999-01-01", "timestamp": "9999-01-01", "int": str(2**63 - 1), "string": "\uffff"}
 
@@ -118,6 +122,8 @@ def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
         production = load(status.production.model_path)
         check_same_goal(production, config.resolve_task())
         check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
+        if production.data.threshold is not None and model.threshold is None:
+            question(log, "The added model has no threshold, but replaces one with %.4g", production.threshold)
     ancestry = Ancestry(None, None, model.data, None, status, (), ())
     entries = list[QuarantineEntry]()
     selector = DataSelector(config, "adaptive", run.lake, ancestry, run.record, run.phases, entries.extend)

@@ -14,7 +14,8 @@ from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
 from sparkdl.data.labels import LabelMap, drop_spellings
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
-from sparkdl.nn import Focal, Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy
+from sparkdl.data.threshold import DecisionThreshold
+from sparkdl.nn import Focal, Layer, Log, Loss, Model, Reduce, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
@@ -45,7 +46,14 @@ class Classification(Task):
         return loss.with_resolved_class_weights(data.classes, sizes), replace(data, target_scale=None)
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
-        return ClassDecoder(shape, classes=data.classes, has_choices=has_choices(loss))
+        return ClassDecoder(shape, classes=data.classes, has_choices=has_choices(loss), threshold=data.threshold)
+
+    def takes_threshold(self, model: Model, data: DataInfo) -> bool:
+        shape = model.loss.infer_prediction_shape(model.out_shape)
+        probe = replace(data, threshold=DecisionThreshold(0.5, 0))  # a subclass may bring a decoder that ignores it
+        decoder = self.create_decoder(model.loss, probe, shape)
+        is_applied = type(decoder) is ClassDecoder and decoder.threshold is not None and not decoder.has_choices
+        return is_applied and len(shape) <= 1
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return np.asarray(np.bincount(y, w, len(data.classes)) / w.sum())
@@ -99,7 +107,9 @@ class Classification(Task):
         return lambda neighbors: y != y[neighbors]
 
     def analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis:
-        return analyze_confusion(expand_binary_probabilities(predicted), self.encode_targets(y, data)[0], data.classes)
+        p = expand_binary_probabilities(predicted)
+        p = p if data.threshold is None else np.hstack([p, data.threshold.decide(p)])
+        return analyze_confusion(p, self.encode_targets(y, data)[0], data.classes)
 
 
 @dataclass(frozen=True)
@@ -111,12 +121,14 @@ class ClassDecoder(Decoder):
         classes: The labels in the order of the probabilities.
         has_numeric_target: Whether a single sigmoid output was trained on numbers. The prediction is then a double.
         has_choices: Whether the outputs end in the one-hot class, which is predicted unless thresholds are set.
+        threshold: The model's decision threshold, which applies unless the outputs have their own thresholds.
     """
 
     predicts_probabilities = True
 
     has_numeric_target: bool = field(default=False, kw_only=True)
     has_choices: bool = field(default=False, kw_only=True)
+    threshold: DecisionThreshold | None = field(default=None, kw_only=True)
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
         label = LABEL_TYPES[type(self.classes[0])]
@@ -128,7 +140,7 @@ class ClassDecoder(Decoder):
     def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
         probability = expand_binary_probabilities(y)
         scores = z[:, y.shape[1] :] if self.has_choices and not outputs.thresholds else probability
-        index = choose_classes(scores, outputs.thresholds)
+        index = self._choose(scores, outputs)
         label = LabelMap(self.classes).decode(index)
         columns = {"prediction": index if outputs.indexed else label, "label": label}
         if outputs.probability:
@@ -137,13 +149,17 @@ class ClassDecoder(Decoder):
             columns["raw"] = self._arrange(self._compute_raw_predictions(z, y), outputs, ABSENT_CLASS_LOGIT)
         return columns
 
+    def _choose(self, p: Array, outputs: OutputColumns) -> Array:
+        scores = p if self.threshold is None or outputs.thresholds else self.threshold.decide(p)
+        return choose_classes(scores, outputs.thresholds)
+
     @cached_property
     def _class_array(self) -> Array:
         return np.array(self.classes)
 
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
         y = expand_binary_probabilities(y)
-        labels: Array = self._class_array[choose_classes(y, outputs.thresholds)]
+        labels: Array = self._class_array[self._choose(y, outputs)]
         if (invalid := np.isnan(y).any(axis=1)).any():
             labels = labels.astype(object)
             labels[invalid] = None

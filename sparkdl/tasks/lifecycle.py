@@ -175,9 +175,13 @@ class TaskLifecycle:
         """Name the task's own settings that size the network and the examples, if any."""
         return ""
 
-    def get_threshold(self, loss: Loss) -> float | None:
-        """Return the score above which a row is flagged, if there is one."""
-        return None
+    def get_threshold(self, loss: Loss, data: DataInfo) -> float | None:
+        """Return the score from which a row is flagged, if the model has one."""
+        return None if data.threshold is None else data.threshold.value
+
+    def takes_threshold(self, model: Model, data: DataInfo) -> bool:
+        """Return whether the model's decoder applies `data.threshold`."""
+        return False
 
     def suggest_column_kinds(self, features: Sequence[str]) -> dict[str, dict[str, Any]]:
         """Return the entries of [data.columns] that an inferred configuration needs."""

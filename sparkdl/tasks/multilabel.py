@@ -9,8 +9,9 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
+from sparkdl.data.threshold import DecisionThreshold
 from sparkdl.errors import ConfigError
-from sparkdl.nn import BinaryCrossEntropy, Layer, Loss
+from sparkdl.nn import BinaryCrossEntropy, Layer, Loss, Model
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.classification import ClassDecoder, recover_sigmoid_logits
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns, choose_value_type, name_targets
@@ -34,8 +35,11 @@ class MultiLabel(Task):
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         targets = name_targets(data.spec, shape)
         if shape in ((), (1,)) and not targets:
-            return ClassDecoder(shape, classes=(0, 1), has_numeric_target=True)
-        return _SigmoidDecoder(shape, targets=targets, lists_tags=bool(data.spec.tags))
+            return ClassDecoder(shape, classes=(0, 1), has_numeric_target=True, threshold=data.threshold)
+        return _SigmoidDecoder(shape, targets=targets, lists_tags=bool(data.spec.tags), threshold=data.threshold)
+
+    def takes_threshold(self, model: Model, data: DataInfo) -> bool:
+        return type(self) is MultiLabel and len(model.loss.infer_prediction_shape(model.out_shape)) <= 1
 
     def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
         outputs = f"any of {len(data.spec.tags):,} tags" if data.spec.tags else "probabilities"
@@ -70,19 +74,24 @@ class _SigmoidDecoder(Decoder):
     predicts_probabilities = True
 
     lists_tags: bool = field(kw_only=True)
+    threshold: DecisionThreshold | None = field(default=None, kw_only=True)
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
         prediction = pa.list_(LABEL_TYPES[type(self.targets[0])]) if self.lists_tags else choose_value_type(self.shape)
         return {"prediction": prediction, "probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
 
     def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
-        columns = {"prediction": list_tags(y, self.targets) if self.lists_tags else y > THRESHOLD, "probability": y}
+        p = self._decide(y)
+        columns = {"prediction": list_tags(p, self.targets) if self.lists_tags else p > THRESHOLD, "probability": y}
         if outputs.raw:
             columns["raw"] = recover_sigmoid_logits(z, y)
         return columns
 
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
-        return list_tags(y, self.targets) if self.targets else super().decode_labels(y, outputs)
+        return list_tags(self._decide(y), self.targets) if self.targets else super().decode_labels(y, outputs)
+
+    def _decide(self, y: Array) -> Array:
+        return y if self.threshold is None else self.threshold.decide(y)
 
 
 def list_tags(y: Array, tags: tuple[Label, ...]) -> Array:

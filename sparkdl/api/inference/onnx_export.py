@@ -20,6 +20,7 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import choose_float_dtype, is_lossy_in_float32
+from sparkdl.data.threshold import DecisionThreshold
 from sparkdl.nn import (
     AsinhScaled,
     BinaryCrossEntropy,
@@ -85,11 +86,15 @@ def export_with_sidecar(model: Model, params: Array, data: DataInfo, input_dtype
         x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape, build_crop_matrices(data))
     task = get_task(data, model.loss)
     outputs = task.emit_onnx_outputs(writer, Network(*unfreeze(model, params)), data, x)
-    proto = writer.build_with_outputs(outputs or {"output": _emit_predictions(writer, model, params, x)})
+    graph_outputs = dict(outputs or {"output": _emit_predictions(writer, model, params, x)})
+    if data.threshold is not None and not outputs:
+        graph_outputs["prediction"] = _emit_decisions(writer, graph_outputs["output"].tensor, data.threshold)
+        sidecar |= {"threshold": data.threshold.value, "positive": data.threshold.positive}
+    proto = writer.build_with_outputs(graph_outputs)
     if outputs:
         columns = (list(output.columns) for output in outputs.values())
         sidecar["outputs"] = {info.name: names for info, names in zip(proto.graph.output, columns, strict=True)}
-        sidecar["threshold"] = task.get_threshold(model.loss)
+        sidecar["threshold"] = task.get_threshold(model.loss, data)
     return proto, sidecar
 
 
@@ -98,6 +103,28 @@ def _emit_predictions(writer: GraphWriter, model: Model, params: Array, x: Expor
     z = emit_network(writer, *fuse_for_inference(*unfreeze(model, params)), x)
     element_type = DOUBLE if isinstance(loss, Standardized | Quantile | AsinhScaled) else FLOAT
     return GraphOutput(_emit_output_activation(writer, model.loss, z), element_type)
+
+
+def _emit_decisions(writer: GraphWriter, y: ExportedTensor, threshold: DecisionThreshold) -> GraphOutput:
+    """Add the nodes of `DecisionThreshold.decide`. They give class indices (N,), or 0 or 1 for each tag (N, K)."""
+
+    def emit(op: str, *operands: ExportedTensor | Array) -> ExportedTensor:
+        names = [
+            x.name if isinstance(x, ExportedTensor) else writer.add_weight(f"{op}/decision_{i}", x, keep_dtype=True)
+            for i, x in enumerate(operands)
+        ]
+        return writer.add_node(op, names, y.shape)
+
+    if threshold.positive is not None and y.shape in ((), (1,)):
+        y = writer.reshape(y, (1,))
+        y = writer.concatenate([emit("Sub", np.array(1, np.float32), y), y])
+    y = _emit_cast(writer, y, "float32", "float64")
+    is_reached = emit("GreaterOrEqual", y, np.array(threshold.value))
+    if threshold.positive is None:
+        return GraphOutput(_emit_cast(writer, is_reached, "bool", "int64"), INT64)
+    extreme = emit("Where", is_reached, np.array(2.0), np.array(-1.0))
+    scores = emit("Where", np.arange(y.shape[0]) == threshold.positive, extreme, y)
+    return GraphOutput(writer.add_node("ArgMax", [scores.name], (), axis=1, keepdims=0), INT64)
 
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:

@@ -6,6 +6,8 @@ import base64
 import math
 import struct
 import zlib
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,7 @@ import pyarrow as pa
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.errors import DataError
 from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.transforms.channel_order import takes_channels_first
@@ -27,20 +30,35 @@ MAX_TEXT = 60
 THUMBNAIL_PIXELS = 128
 
 
-def sample_rows(scorer: Scorer, data: Any, *, most: int = MAX_ROWS) -> pa.Table:
+def find_key_columns(scorer: Scorer, data: Any, key: str | Sequence[str] | None) -> tuple[str, ...]:
+    """Return the columns of `data` that identify a row: `key`, or else the fit's key, or else those named like IDs."""
+    spec = scorer.data.evaluation_spec
+    names = open_source(scorer.bound_task.make_examples(data, spec)).list_available_columns(spec, scorer.data)
+    if key is None:
+        guessed = (name for name in names if IDENTIFIER_NAME.search(name) and name not in spec.required_columns)
+        return tuple(name for name in scorer.data.spec.key if name in names) or tuple(guessed)
+    keys = (key,) if isinstance(key, str) else tuple(key)
+    if missing := [name for name in keys if name not in names]:
+        raise DataError(f"key must name columns of the data; got {missing[0]!r}. Choose among {', '.join(names[:20])}.")
+    return keys
+
+
+def sample_rows(scorer: Scorer, data: Any, *, most: int = MAX_ROWS, keys: Sequence[str] = ()) -> pa.Table:
     """Collect a uniform random sample of labelled rows, bounded by `most` and MAX_BYTES."""
     spec = scorer.data.evaluation_spec
     data = scorer.bound_task.make_examples(data, spec)
     limit = max(1, min(most, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
     if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
         limit = min(limit, 2 * batch_rows)
+    unused = (name for name in keys if name not in spec.required_columns)
+    spec = replace(spec, key=tuple(keys), text=(*spec.text, *unused))  # keeps the zeros of an ID such as 007
     batches = open_source(data).select(spec, scorer.data).sample_uniformly(spec.required_columns, limit)
     if not sum(batch.num_rows for batch in batches):
         raise DataError("The report requires at least one labelled row; the data has no rows.")
     return pa.Table.from_batches(batches)
 
 
-def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
+def analyze_errors(scorer: Scorer, table: pa.Table, keys: Sequence[str] = ()) -> dict[str, Any]:
     """Score labelled rows and return the report's error analysis as a JSON-serializable dict."""
     batch = table.combine_chunks().to_batches()[0]
     rows = scorer.convert_labelled_batch_to_arrays(batch)
@@ -57,9 +75,13 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     worst = analysis.worst
     positions = np.flatnonzero(rows.usable)[worst]
     x = _move_channels_last(scorer, x)
-    previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_row_previews(batch.take(pa.array(positions)))
+    shown = batch.take(pa.array(positions))
+    others = shown.select([name for name in shown.schema.names if name not in keys])
+    previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_row_previews(others)
     mistakes = [{**each, **row} for each, row in zip(analysis.mistakes, previews, strict=True)]
-    for each in mistakes:
+    for i, each in enumerate(mistakes):
+        if keys:
+            each["key"] = [(name, str(shown[name][i].as_py())) for name in keys]
         if "masks" in each:
             each["masks"] = list(map(_encode_data_url, _shrink(each["masks"])))
     return {"rows": len(x), **analysis.summary, "mistakes": mistakes}

@@ -26,6 +26,7 @@ from sparkdl.nn.table_scoring import MAX_ROWS, TableScorer
 from sparkdl.strategies.copies import has_clusters
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
+from sparkdl.train.metrics import Precision, Recall
 from sparkdl.train.metrics.function import MAX_VALUES, bind_functions, list_metrics
 from sparkdl.train.metrics.metric_set import UnseenClasses
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MAX_UNSEEN_CLASSES = 1000  # that are told apart in a macro average or a confusion matrix
+DECISION_METRICS = (Precision(), Recall())  # that a threshold adds to the metrics of a model
 
 Batches = Iterator[tuple[Array, Array, Array | None]]  # encoded features, targets, weights
 ShardReducer = Callable[[Scorer, int, Batches], Array]  # (scorer, shard index, batches) -> float64 sums
@@ -47,6 +49,7 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     metrics = bind_functions(metrics, scorer.data.classes)
     classes = len(scorer.data.classes)
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
+    metric_set = replace(metric_set, threshold=scorer.data.threshold)
     size = metric_set.accumulator_size + MAX_VALUES * len(metric_set.function_metrics)
     reducer = functools.partial(sum_metrics, metric_set, classes)
     sums, unseen_rows, info = sum_over_data_shards(scorer, data, reducer, size, workers)
@@ -61,6 +64,11 @@ def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
     """Convert the `metrics` argument of `TrainedModel.evaluate` to the objects that suit the model's task."""
     converted = [convert_argument_to_config(Metric, metric, "metrics") for metric in list_metrics(metrics)]
     return tuple(map(scorer.bound_task.adapt_metric, converted))
+
+
+def add_missing_metrics(metrics: tuple[Metric, ...], *others: Metric) -> tuple[Metric, ...]:
+    """Append the other metrics, except those whose names are taken."""
+    return (*metrics, *(other for other in others if all(other.name != metric.name for metric in metrics)))
 
 
 def sum_over_data_shards(

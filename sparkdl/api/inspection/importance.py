@@ -111,7 +111,8 @@ def _measure_importance(
     model = scorer.model
     metric = metric or find_metric_for_loss(model.loss) or scorer.bound_task.primary_metric
     adapted = scorer.bound_task.adapt_metric(convert_argument_to_config(Metric, metric, "metric"))
-    metrics = MetricSet(model.loss, (adapted,), model.out_shape).allow_unseen(scorer.data.classes)
+    metrics = MetricSet(model.loss, (adapted,), model.out_shape, threshold=scorer.data.threshold)
+    metrics = metrics.allow_unseen(scorer.data.classes)
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size

@@ -111,8 +111,12 @@ class MultiModelEvaluator:
             loss = m.model.loss
             if isinstance(loss, PerStep):  # entities are decoded from the aligned outputs
                 loss = replace(loss, tags=tuple(map(str, targets.classes)))
+            threshold = m.data.threshold
+            if threshold is not None and threshold.positive is not None and shape[-1:] != (1,) and targets.labels:
+                index = targets.labels.encode(np.array([m.classes[threshold.positive]]))
+                threshold = replace(threshold, positive=int(index[0]))
             with reraise_as(ConfigError, origin, ValueError):
-                metric_sets.append(MetricSet(loss, metrics, shape).allow_unseen(targets.classes))
+                metric_sets.append(MetricSet(loss, metrics, shape, threshold=threshold).allow_unseen(targets.classes))
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
         return cls(scorers, tuple(metric_sets), specs, task, targets)
 

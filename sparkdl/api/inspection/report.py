@@ -6,7 +6,7 @@ import html
 import logging
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +16,7 @@ from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection._examples import CANDIDATES, describe_answers, describe_examples, find_shown_column
-from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
+from sparkdl.api.inspection.error_analysis import analyze_errors, find_key_columns, sample_rows
 from sparkdl.api.inspection.importance import _measure_importance
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
@@ -84,6 +84,7 @@ def build_report(
     data: Any,
     *,
     outcome: Mapping[str, Any] | None = None,
+    key: str | Sequence[str] | None = None,
 ) -> ModelReport:
     """Build the HTML report of a model's training history. `data` adds example inputs and an error analysis."""
     if record is None:
@@ -95,8 +96,10 @@ def build_report(
         answered = record | {"answers": describe_answers(scorer, sample_rows(scorer, rows, most=CANDIDATES))}
         return ModelReport((answered,))
     if can_analyze_errors(scorer.data.spec, data):
-        data = sample_rows(scorer, data)
-        record["evaluation"] = analyze_errors(scorer, data) | {"importance": _compute_feature_importance(scorer, data)}
+        keys = find_key_columns(scorer, data, key)
+        data = sample_rows(scorer, data, keys=keys)
+        importance = _compute_feature_importance(scorer, data)
+        record["evaluation"] = analyze_errors(scorer, data, keys) | {"importance": importance}
     if data is not None and (name := find_shown_column(scorer.data)):
         try:
             table = sample_rows(scorer, data.rows, most=CANDIDATES) if isinstance(data, TrainingRows) else data

@@ -274,7 +274,7 @@ class Anomaly(DenoisingTask):
         return None
 
     def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
-        threshold = self.get_threshold(loss)
+        threshold = self.get_threshold(loss, data)
         flags = "" if threshold is None else f" and flags scores above {threshold:.3g}"
         return f"scores anomalies in {quote_names(data.spec.features)}{flags}"
 
@@ -282,9 +282,12 @@ class Anomaly(DenoisingTask):
         """The error on normal rows cannot rank detectors, because one that finds nothing has a low error too."""
         return compare(self.contrast_metric) if metric == self.primary_metric else None
 
-    def get_threshold(self, loss: nn.Loss) -> float | None:
+    def get_threshold(self, loss: nn.Loss, data: DataInfo) -> float | None:
         assert isinstance(loss, DenoisingLoss)
-        return loss.threshold
+        return loss.threshold if data.threshold is None else data.threshold.value
+
+    def takes_threshold(self, model: nn.Model, data: DataInfo) -> bool:
+        return True
 
     def find_prediction_terms(self, loss: nn.Loss) -> Callable[[Array], Array]:
         assert isinstance(loss, DenoisingLoss)
@@ -307,7 +310,7 @@ class Anomaly(DenoisingTask):
 
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
         assert isinstance(loss, DenoisingLoss)
-        return ScoreDecoder(shape, loss=loss)
+        return ScoreDecoder(shape, loss=replace(loss, threshold=self.get_threshold(loss, data)))
 
 
 class InputRegression(Task):

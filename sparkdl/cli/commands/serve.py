@@ -263,8 +263,9 @@ def _open_request_log(args: argparse.Namespace, settings: Mapping[str, Any], boa
 def _load_folder(
     path: str, int8: bool, skips_invalid: bool, features: Sequence[str] | None = None
 ) -> tuple[str, sparkdl.TrainedModel]:
-    """Load a model, whose version is the checksum of its weights."""
+    """Load a model, whose version is the checksum of its weights and its threshold."""
     model = open_model(path, features)
-    version = f"{zlib.crc32(model.params.tobytes()):08x}"
+    threshold = str(model.data.threshold or "").encode()
+    version = f"{zlib.crc32(model.params.tobytes() + threshold):08x}"
     model = model.quantized() if int8 else model
     return version, model.with_invalid_rows_allowed() if skips_invalid else model

@@ -21,8 +21,8 @@ function ticks(low, high, count) {
 
 /** A chart of series {name, kind (CSS class), x, y}, with an optional band from `low` to `high`. */
 class LineChart {
-  constructor(label, { unit = formatNumber, zero = false, height = 212, isLinked = true } = {}) {
-    Object.assign(this, { label, unit, zero, height, isLinked, lines: [], xTitle: "", yTitle: label, saved: null });
+  constructor(label, { unit = formatNumber, zero = false, height = 212, isLinked = true, mark = "saved" } = {}) {
+    Object.assign(this, { label, unit, zero, height, isLinked, mark, lines: [], xTitle: "", yTitle: label, saved: null });
     this.drawing = s("svg", { role: "img", pointermove: (e) => isLinked && this.moved(e), pointerleave: () => pointAt(null) });
     this.legend = h("div", { class: "legend" });
     this.root = h("figure", { class: "chart" }, h("figcaption", {}, h("b", {}, label), this.legend), this.drawing);
@@ -47,7 +47,7 @@ class LineChart {
     const xs = this.lines.flatMap((line) => line.x);
     const ys = this.lines.flatMap((line) => line.y.filter(isNumber));
     const [x0, x1] = [Math.min(...xs, Infinity), Math.max(...xs)];
-    let [y0, y1] = robustRange(ys);
+    let [y0, y1] = this.isLinked ? robustRange(ys) : [Math.min(...ys), Math.max(...ys)];
     if (this.zero) y0 = 0;
     if (y0 === y1) [y0, y1] = [y0 - (Math.abs(y0) || 1) * 0.1, y1 + (Math.abs(y1) || 1) * 0.1];
     const marks = ticks(y0, y1, 4);
@@ -79,7 +79,7 @@ class LineChart {
     const x = this.x(this.saved);
     return [
       s("line", { class: "saved", x1: x, x2: x, y1: MARGIN.top - 3, y2: this.height - MARGIN.bottom }),
-      s("text", { class: "saved", x, y: MARGIN.top - 6, "text-anchor": x > width - 40 ? "end" : "middle" }, "saved"),
+      s("text", { class: "saved", x, y: MARGIN.top - 6, "text-anchor": x > width - 40 ? "end" : "middle" }, this.mark),
     ];
   }
 

@@ -1,4 +1,4 @@
-// Evaluation panels: confusion matrix, calibration, feature importance and worst predictions.
+// Evaluation panels: metrics, lift, thresholds, confusion matrix, calibration, feature importance and worst predictions.
 
 const MAX_HEADER_CHARS = 36; // of all class names together; longer ones are numbered, and the columns show the numbers
 const MAX_NARROW_CLASSES = 10; // a larger confusion matrix takes the width of the page
@@ -56,13 +56,13 @@ function overlapBars(overlaps) {
 function masksList(examples) {
   const names = ["Image", "Actual mask", "Predicted mask"];
   const pictures = (one) => [one.image, ...one.masks].map((src, i) => (src ? h("img", { src, alt: names[i] }) : ""));
-  return h("div", { class: "masks" }, examples.map((one) => h("figure", {}, pictures(one), h("figcaption", { class: "soft" }, `Pixel accuracy: ${formatNumber(one.accuracy)}`))));
+  return h("div", { class: "masks" }, examples.map((one) => h("figure", {}, pictures(one), h("figcaption", { class: "soft" }, (one.key ?? []).map(([name, value]) => h("div", {}, `${name}: ${value}`)), `Pixel accuracy: ${formatNumber(one.accuracy)}`))));
 }
 
 function mistakesList(mistakes) {
   if (mistakes[0].masks) return masksList(mistakes);
   const format = (value) => (typeof value === "number" ? formatNumber(value) : String(value));
-  const fields = (one) => [["Predicted", format(one.predicted)], ["Actual", format(one.actual)], ...(one.sure ? [["Confidence", `${Math.round(100 * one.sure)}%`]] : [])];
+  const fields = (one) => [...(one.key ?? []), ["Predicted", format(one.predicted)], ["Actual", format(one.actual)], ...(one.sure ? [["Confidence", `${Math.round(100 * one.sure)}%`]] : [])];
   const caption = (one) => fields(one).map(([name, value]) => h("div", {}, h("span", { class: "soft" }, `${name}: `), value));
   if (mistakes[0].image) {
     return h("div", { class: "pictures" }, mistakes.map((one) => h("figure", {}, h("img", { src: one.image, alt: "" }), h("figcaption", {}, caption(one)))));
@@ -113,6 +113,52 @@ function answersPanel() {
       root.replaceChildren(h("h2", {}, "Answers before and after fine-tuning"), h("table", { class: "rows" },
         h("thead", {}, h("tr", {}, titles.map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", {}, answers.map((one) => h("tr", {}, titles.map((name) => h("td", {}, one[name])))))));
+    },
+  };
+}
+
+const formatPercent = (share) => (isNumber(share) ? `${Number((100 * share).toPrecision(3))}%` : "–");
+
+/** What acting on the model's decisions would do, in words. */
+function describeDecision({ label, threshold, rows, is_weighted, positives, flagged, hits, lift }) {
+  const all = is_weighted ? "the rows, by weight," : `the ${formatNumber(rows)} rows`;
+  const found = flagged
+    ? `flags ${formatPercent(flagged / rows)} of the rows. It is right about ${formatPercent(hits / flagged)} of those (precision), and finds ${formatPercent(hits / positives)} of all “${label}” rows (recall)`
+    : "flags no row";
+  return [
+    `${formatPercent(positives / rows)} of ${all} are “${label}”. At a threshold of ${formatNumber(threshold)}, the model ${found}.`,
+    `The 10% of the rows that it ranks highest hold ${formatPercent(lift[9] / 10)} of all “${label}” rows, ${Number(lift[9].toPrecision(2))} times as many as a random choice (lift).`,
+  ];
+}
+
+/** The metrics on the rows that the report was given and, for a yes-or-no decision, its lift and its thresholds. */
+function performancePanel() {
+  const root = h("section", { class: "card performance" });
+  const liftChart = new LineChart("Lift", { zero: true, isLinked: false, mark: "top 10%" });
+  const thresholdChart = new LineChart("Effect of the threshold", { unit: formatPercent, zero: true, isLinked: false, mark: "in use" });
+  thresholdChart.yTitle = "Share";
+  return {
+    root,
+    show({ performance }) {
+      root.hidden = !performance;
+      if (!performance) return;
+      const { metrics, decision } = performance;
+      const figure = ([name, value]) => h("div", {}, h("dt", {}, title(name)), h("dd", {}, formatNumber(value)));
+      const lossLast = Object.entries(metrics).sort(([a], [b]) => (a === "loss") - (b === "loss"));
+      root.replaceChildren(h("h2", {}, "Results on the test rows"), h("dl", {}, lossLast.map(figure)));
+      if (!decision) return;
+      root.append(...describeDecision(decision).map((text) => h("p", {}, text)), h("div", { class: "charts" }, liftChart.root, thresholdChart.root));
+      const percents = decision.lift.map((_, i) => i + 1);
+      liftChart.show([
+        { name: "model", kind: "a", x: percents, y: decision.lift },
+        { name: "random choice", kind: "c", x: percents, y: percents.map(() => 1) },
+      ], "% of the rows, most probable first", 10);
+      const { thresholds: x, hits, flagged, positives, rows } = decision;
+      thresholdChart.show([
+        { name: "precision", kind: "a", x, y: decision.precision, saved: hits / flagged },
+        { name: "recall", kind: "b", x, y: decision.recall, saved: hits / positives },
+        { name: "flagged", kind: "c", x, y: decision.share, saved: flagged / rows },
+      ], `threshold for “${decision.label}”`, decision.threshold);
     },
   };
 }

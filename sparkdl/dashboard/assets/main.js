@@ -2,7 +2,7 @@
 
 const POLL_S = 1, MAX_POLL_S = 15; // polling interval, and its upper limit while the server is unreachable
 let chosen = null; // number of the selected fit; null shows the first
-const panels = [testSetPanel(), comparePanel((number) => { chosen = number; if (embedded) show(embedded); else poll(); }), headPanel(), verdictPanel(), diagnosticsPanel(), chartsPanel(), workersPanel(), messagesPanel(), examplesPanel(), answersPanel(), evaluationPanel(), networkPanel(), aboutPanel()];
+const panels = [testSetPanel(), comparePanel((number) => { chosen = number; if (embedded) show(embedded); else poll(); }), headPanel(), performancePanel(), evaluationPanel(), verdictPanel(), diagnosticsPanel(), chartsPanel(), workersPanel(), messagesPanel(), examplesPanel(), answersPanel(), networkPanel(), aboutPanel()];
 const embedded = JSON.parse(document.getElementById("data").textContent);
 document.body.append(h("main", {}, panels.map((panel) => panel.root)));
 

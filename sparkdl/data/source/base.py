@@ -95,6 +95,10 @@ class Source(ABC):
         """The names of the opened columns."""
         return list(self.rows.schema.names)
 
+    def list_available_columns(self, spec: DataSpec, info: DataInfo) -> list[str]:
+        """List all columns that `select` could read for a trained model."""
+        return self.column_names
+
     @property
     def schema(self) -> pa.Schema:
         """The Arrow schema of the selected columns. A column that Arrow cannot represent has the null type."""

@@ -62,6 +62,11 @@ class LocalSource(Source):
             rows.require_columns(() if names else columns, data)
         return replace(self, rows=rows, info=info)
 
+    def list_available_columns(self, spec: DataSpec, info: DataInfo) -> list[str]:
+        if self.path is None:
+            return list(map(str, _list_columns(self.data)))
+        return list(open_file_dataset(self.data, spec=spec, info=info).schema.names)
+
     def open_candidates(
         self, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: TagRequest | None
     ) -> Source:

@@ -39,6 +39,7 @@ from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import is_given
 from sparkdl.lake.run.selection import RetrainingDataSource, Selection
+from sparkdl.lake.run.threshold import ThresholdHeir
 from sparkdl.lake.run.warm_start import fit_unless_interrupted, load_version, plan_checkpoints, update_target_statistics
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec
@@ -95,6 +96,7 @@ class AdaptiveTrainer:
         self._parent = parent
         self._state = None if parent is None else read_state(registry.files, parent)
         is_comparable = model is not None and model.data.spec.label == config.data.spec.label
+        model = model and model.with_threshold(None)  # so that updates and fits from scratch compete on equal terms
         self.start = model if parent and is_comparable and not has_model_changed(config, parent) else None
         self._novelty: tuple[RunRows, Novelty] | None = None
         self._opened: tuple[Selection, RunRows] | None = None
@@ -107,7 +109,7 @@ class AdaptiveTrainer:
         return measure_recalls(model, labels, rows.holdout, rows.sample) if labels else ()
 
     def train_and_check(
-        self, selection: Selection, production: TrainedModel | None
+        self, selection: Selection, production: TrainedModel | None, heir: ThresholdHeir
     ) -> tuple[AdaptedModel, PromotionVerdict]:
         """Train the candidate, and check it on held-out rows.
 
@@ -129,6 +131,7 @@ class AdaptiveTrainer:
         ):
             champion = None
         rows = self._open(selection, candidate.model)
+        candidate = replace(candidate, model=heir.apply(candidate.model, rows.holdout))
         verdict = check_safety(
             candidate.model,
             champion,

@@ -143,8 +143,11 @@ def _repeat_runs(plan: Replacement, scratch: Registry, lake: RetrainingDataSourc
     draft = None
     parent = None
     seconds = Counter[str]()
+    replaced = None
+    with suppress(ModelFormatError):  # the comparison reports a damaged version
+        replaced = load_version(plan.config.data, plan.production)
     for as_of in plan.cutoffs:
-        run = RetrainRun(plan.config, scratch, lake, as_of, False, False, repetition=plan.repetition)
+        run = RetrainRun(plan.config, scratch, lake, as_of, False, False, repetition=plan.repetition, replaced=replaced)
         try:
             draft = run.train_draft(lock, parent)
         except ConflictError:

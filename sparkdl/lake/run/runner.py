@@ -53,6 +53,7 @@ from sparkdl.lake.run.selection import (
     RetrainingDataSource,
     Selection,
 )
+from sparkdl.lake.run.threshold import ThresholdHeir
 from sparkdl.lake.run.warm_start import (
     CandidateModel,
     delete_checkpoints,
@@ -130,6 +131,7 @@ class RetrainRun:
     force: bool
     from_scratch: bool
     repetition: Repetition | None = field(default=None, kw_only=True)
+    replaced: TrainedModel | None = field(default=None, kw_only=True)  # by an erasure, which repeats its runs
 
     def __post_init__(self) -> None:
         self.record: RunRecord = {"as_of": self.as_of, "began": format_current_utc_time()}
@@ -348,11 +350,13 @@ class RetrainRun:
             check_same_goal(production, config.resolve_task())
             check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
         trained: CandidateModel | AdaptedModel
+        heir = ThresholdHeir(self.replaced or production)
         if trainer is None:
-            trained, verdict = self._train_and_compare(selection, parent_version, production)
+            trained, verdict = self._train_and_compare(selection, parent_version, production, heir)
         else:
-            trained, verdict = trainer.train_and_check(selection, production)
+            trained, verdict = trainer.train_and_check(selection, production, heir)
             self.record["training"] = trained.describe()
+        verdict = heir.amend(verdict)
         if champion is not None and production is not None:
             labels = list_new_classes(trained.model, production, read_recalls(champion.about.get("evaluation")))
             if trainer is None:
@@ -383,7 +387,7 @@ class RetrainRun:
         return Draft(trained.model, selection, write_version_files, stringify_non_finite(metadata))
 
     def _train_and_compare(
-        self, selection: Selection, parent_version: Version | None, production: TrainedModel | None
+        self, selection: Selection, parent_version: Version | None, production: TrainedModel | None, heir: ThresholdHeir
     ) -> tuple[CandidateModel, PromotionVerdict]:
         """Follow the holdout policy: train without the latest partitions, and compare the versions on them."""
         rows = selection.rows
@@ -399,8 +403,8 @@ class RetrainRun:
             _read_history=partial(selection.read_history, self.lake) if selection.rewritten else None,
         )
         self.phases.begin("evaluate", "comparing the versions")
-        model = trained.model
-        return trained, evaluate_candidate(
+        model = heir.apply(trained.model, rows.holdout)
+        return trained._replace(model=model), evaluate_candidate(
             model, production, rows.holdout, rows.older, config.evaluation, history=rows.train
         )
 

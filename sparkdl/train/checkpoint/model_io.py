@@ -52,7 +52,10 @@ from sparkdl.train.metrics.metric_set import METRICS, decode_metric, encode_metr
 
 log = logging.getLogger(__name__)
 
-FLOATS_VERSION = 1  # the format of models without int8 weights
+# A model has the oldest format that holds it, so that earlier releases refuse only what they would misread.
+FLOATS_VERSION = 1
+INT8_VERSION = 2
+THRESHOLD_VERSION = 3
 HISTORY = "history.json"
 FILES = MODEL_FILES
 MAX_NET_CHARS = 1 << 20  # enough for thousands of layers
@@ -147,8 +150,9 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
     weights = serialize_weights(state)
     history = (state.history.to_json() + "\n").encode()
+    version = INT8_VERSION if model.constants else FLOATS_VERSION
     description = {
-        "format_version": FORMAT_VERSION if model.constants else FLOATS_VERSION,
+        "format_version": THRESHOLD_VERSION if "threshold" in state.data else version,
         "sparkdl_version": sparkdl.__version__,
         "created": state.created or datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "net": encode(model.net),

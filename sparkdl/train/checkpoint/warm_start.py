@@ -24,7 +24,7 @@ from sparkdl.storage.upgrade import check_format_version, upgrade
 
 log = logging.getLogger(__name__)
 
-FORMAT_VERSION = 2  # newest model format
+FORMAT_VERSION = 3  # newest model format
 MODEL = "model.json"
 WEIGHTS = "weights.safetensors"
 ENCODERS = "encoders.safetensors"

@@ -90,6 +90,11 @@ class FunctionMetric(Metric):
         return self.kind == "classes" and not self._takes_probabilities
 
     @property
+    def takes_decisions(self) -> bool:
+        """Whether the function gets predicted classes or tags instead of their probabilities."""
+        return self.kind != "values" and not self._takes_probabilities
+
+    @property
     def _takes_probabilities(self) -> bool:
         is_log_loss = self.is_from_sklearn and "log_loss" in _unwrap(self.function).__name__  # older ones take y_pred
         return is_log_loss or bool(re.search("prob|score", self._prediction_parameter))

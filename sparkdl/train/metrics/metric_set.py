@@ -14,6 +14,7 @@ import numpy as np
 from sparkdl._base.codec.schema import ClassRegistry, Schema
 from sparkdl._base.text import AVERAGED_METRICS
 from sparkdl._base.typing import Array, Label, Shape
+from sparkdl.data.threshold import DecisionThreshold
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import (
     AsinhScaled,
@@ -30,6 +31,7 @@ from sparkdl.nn.losses.multitask import list_heads
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import unwrap_loss
+from sparkdl.train.metrics._histogram import ScoreHistogram
 from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics._per_label import bind_to_labels
 from sparkdl.train.metrics._perplexity import Perplexity
@@ -92,7 +94,8 @@ AVERAGE_NAMES = {
     for name in AVERAGED_METRICS
     for average in ("binary", "macro", "micro")
 }
-COUNT_UNSEEN = (TrueClassRankMetric, PerClassMetric, ConfusionMatrix, AUC)  # other metrics need a class's probability
+# Other metrics need the probability of the true class.
+COUNT_UNSEEN = (TrueClassRankMetric, PerClassMetric, ConfusionMatrix, AUC, ScoreHistogram)
 _FAMILY = ClassRegistry(METRICS, tag="kind")
 _SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY, short_names=AVERAGE_NAMES)
 
@@ -189,6 +192,7 @@ class MetricSet:
         rows: The total number of rows that all accumulators will see. If it is 0, metric functions are skipped.
         unseen: The classes that the targets may have, but not the model. Their rows count as errors, and are left out
             of the loss and of other values that need the probability of the true class.
+        threshold: Decides the classes or tags for metrics such as precision, and names the positive of two classes.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -200,6 +204,7 @@ class MetricSet:
     targets: tuple[str, ...] = field(default=(), kw_only=True)
     rows: int = field(default=0, kw_only=True)
     unseen: UnseenClasses | None = field(default=None, kw_only=True)
+    threshold: DecisionThreshold | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
@@ -357,12 +362,22 @@ class MetricSet:
     def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:
         seen = None if self.unseen is None else y.reshape(len(y)) < self.unseen.first
         for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
+            p, true = self._apply_threshold(metric, pred, y)
             if seen is None or seen.all():
-                self._update_metric(metric, sums, column, z, pred, y, weights)
+                self._update_metric(metric, sums, column, z, p, true, weights)
             elif isinstance(metric, COUNT_UNSEEN) or (isinstance(metric, FunctionMetric) and metric.takes_classes):
-                metric.update(sums, z, pred, y.reshape(-1).astype(np.int64), weights)
+                metric.update(sums, z, p, true.reshape(-1).astype(np.int64), weights)
             elif seen.any():
-                self._update_metric(metric, sums, column, z[seen], pred[seen], y[seen], weights[seen])
+                self._update_metric(metric, sums, column, z[seen], p[seen], true[seen], weights[seen])
+
+    def _apply_threshold(self, metric: Metric, pred: Array, y: Array) -> tuple[Array, Array]:
+        """Return the predictions and the targets for a metric. One that compares labels gets one-hot decisions."""
+        if self.threshold is None or not (_takes_classes(metric) or getattr(metric, "takes_decisions", False)):
+            return pred, y
+        decisions = self.threshold.decide(pred)
+        if isinstance(metric, PerClassMetric) and self.threshold.positive == 0 and math.prod(pred.shape[1:]) <= 2:
+            return 1 - decisions, np.where(y <= 1, 1 - y, y)  # these metrics score the second of two classes
+        return decisions, y
 
     def _update_metric(
         self, metric: Metric, sums: Array, column: int | None, z: Array, pred: Array, y: Array, weights: Array

@@ -123,7 +123,7 @@ def save_edited(folder: Path, **changes: Any) -> str:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"format_version": 7, "sparkdl_version": "9.1"}, r"version 7, but .*up to 2\. Upgrade"),
+        ({"format_version": 7, "sparkdl_version": "9.1"}, r"version 7, but .*up to 3\. Upgrade"),
         ({"net": None}, r"cannot be read: model\.json has no 'net'"),
         ({"net": {"kind": "dance", "units": 3}}, "unknown kind 'dance'"),
         ({"loss": 3}, "loss must be"),

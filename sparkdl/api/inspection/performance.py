@@ -1,0 +1,74 @@
+"""The lead of a report: a model's metrics on all given rows, and what each threshold would do."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from sparkdl._base.typing import Array
+from sparkdl.api.inspection.evaluate import DECISION_METRICS, add_missing_metrics
+from sparkdl.api.inspection.thresholds import count_flagged, guess_positive, set_threshold
+from sparkdl.data.threshold import DecisionThreshold
+from sparkdl.train.metrics import AUC, ConfusionMatrix
+from sparkdl.train.metrics._histogram import ScoreHistogram, get_bin_edges
+
+if TYPE_CHECKING:
+    from sparkdl.api.model import TrainedModel
+
+PERCENTS = np.arange(1, 101)
+
+
+def describe_performance(model: TrainedModel, data: Any) -> dict[str, Any]:
+    """Evaluate in one pass. Return the scalar "metrics", and for a yes-or-no decision its counts and curves."""
+    positive = _find_positive(model)
+    if positive is None:
+        return {"metrics": _select_scalars(model.evaluate(data))}
+    threshold = model.data.threshold
+    is_binary = len(model.scorer.classes) == 2
+    metrics = add_missing_metrics(model.metrics, *((*DECISION_METRICS, AUC()) if is_binary else ()))
+    if threshold is None and positive == 0:  # decides as the model does, but names the class of precision and recall
+        model = set_threshold(model, DecisionThreshold(0.5, 0))
+    histogram = ScoreHistogram(positive)
+    results = model.evaluate(data, metrics=(*add_missing_metrics(metrics, ConfusionMatrix()), histogram))
+    performance: dict[str, Any] = {"metrics": _select_scalars(results)}
+    if histogram.name not in results or not results[histogram.name][1].any():
+        return performance
+    confusion = np.array(results[ConfusionMatrix.name])
+    decision = {
+        "label": str(model.scorer.classes[positive]),
+        "threshold": 0.5 if threshold is None else threshold.value,
+        "rows": confusion.sum(),
+        "is_weighted": model.data.spec.weight is not None,
+        "positives": confusion[positive].sum(),
+        "flagged": confusion[:, positive].sum(),
+        "hits": confusion[positive, positive],
+    }
+    return performance | {"decision": decision | _trace_curves(results[histogram.name], decision["threshold"])}
+
+
+def _find_positive(model: TrainedModel) -> int | None:
+    if not model.bound_task.takes_threshold(model.model, model.data) or not model.scorer.classes:
+        return None
+    if model.data.threshold is not None:
+        return model.data.threshold.positive
+    return guess_positive(model) if len(model.scorer.classes) == 2 else None
+
+
+def _select_scalars(results: dict[str, Any]) -> dict[str, float]:
+    return {name: value for name, value in results.items() if isinstance(value, int | float)}
+
+
+def _trace_curves(histogram: Array, threshold: float) -> dict[str, Any]:
+    """Return the lift of each top percentage of the rows, and the precision, recall and flagged share by threshold."""
+    fp, tp, _ = count_flagged(histogram)
+    share = (fp + tp) / (fp[0] + tp[0])
+    recall = tp / tp[0]
+    # Rows with equal probabilities come in any order, so the recall grows linearly within a bin.
+    found = np.interp(PERCENTS / 100, np.append(0, share[::-1]), np.append(0, recall[::-1]))
+    values = np.union1d(np.linspace(0, 1, 101), threshold)
+    at = np.searchsorted(get_bin_edges(), values, "right") - 1
+    precision = [round(hits / total, 4) if total else None for hits, total in zip(tp[at], (fp + tp)[at], strict=True)]
+    curves = {"lift": 100 * found / PERCENTS, "recall": recall[at], "share": share[at]}
+    curves = {name: curve.round(4) for name, curve in curves.items()} | {"thresholds": values}
+    return {name: curve.tolist() for name, curve in curves.items()} | {"precision": precision}

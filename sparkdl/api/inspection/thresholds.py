@@ -1,0 +1,139 @@
+"""Setting a model's decision threshold, and choosing one on labelled rows."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import replace
+from numbers import Real
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from sparkdl._base.logs import inform, question
+from sparkdl._base.typing import Array, Label
+from sparkdl.data.threshold import DecisionThreshold
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.train.metrics._histogram import BINS, ScoreHistogram, get_bin_edges
+
+if TYPE_CHECKING:
+    from sparkdl.api.model import TrainedModel
+
+log = logging.getLogger(__name__)
+
+AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
+FEW_HITS = 10  # true positives, below which a precision is mostly luck
+ROUNDING = 1e-12  # of sums of weights, so that 9 rows of 10 reach a goal of 0.9
+
+
+def set_threshold(model: TrainedModel, threshold: DecisionThreshold | None) -> TrainedModel:
+    """Return a copy of the model with this threshold."""
+    return replace(model, data=replace(model.data, threshold=threshold))
+
+
+def create_threshold(model: TrainedModel, source: Any, positive: Label | None, **goals: Any) -> DecisionThreshold:
+    """Check the arguments of `TrainedModel.with_threshold`, and choose the value if they give a goal."""
+    if not model.bound_task.takes_threshold(model.model, model.data):
+        prediction = model.bound_task.describe_prediction(model.model.loss, model.data)
+        raise ConfigError(
+            "A threshold needs an anomaly detector, or a built-in classifier that decides one label or its tags by "
+            f"their probabilities; this model {prediction}. Apply your own rule to the result of predict."
+        )
+    goals = {name: _check_goal(name, value) for name, value in goals.items() if value is not None}
+    if source is None or len(goals) != (0 if isinstance(source, Real) else 1):
+        raise ConfigError(
+            "with_threshold takes a number alone, or labelled rows with one of precision, recall and costs; got a "
+            f"{type(source).__name__} with {' and '.join(goals) or 'no goal'}. Write with_threshold(0.3) or "
+            "with_threshold(rows, precision=0.9)."
+        )
+    index = _find_positive(model, positive)
+    has_probabilities = model.scorer.predicts_probabilities
+    if goals and not has_probabilities:
+        raise ConfigError("An anomaly detector's threshold must be a score; got a goal. Pass a value of predict.")
+    if goals:
+        return choose_threshold(model, source, DecisionThreshold(math.nan, index, **goals))
+    if isinstance(source, bool) or not (0 <= source <= 1 if has_probabilities else math.isfinite(source)):
+        raise ConfigError(f"The threshold must be {'in [0, 1]' if has_probabilities else 'finite'}; got {source}.")
+    return DecisionThreshold(float(source), index)
+
+
+def _check_goal(name: str, value: Any) -> Any:
+    if name != "costs":
+        if not (isinstance(value, Real) and 0 < float(value) <= 1):
+            raise ConfigError(f"{name} must be above 0 and at most 1, such as 0.9; got {value!r}.")
+        return float(value)
+    is_pair = isinstance(value, tuple | list | np.ndarray) and len(value) == 2
+    if not (is_pair and all(isinstance(cost, Real) and 0 < float(cost) < math.inf for cost in value)):
+        raise ConfigError(
+            f"costs must be the positive costs of a false positive and a false negative, such as (1, 5); got {value!r}."
+        )
+    return tuple(map(float, value))
+
+
+def guess_positive(model: TrainedModel) -> int:
+    """Return the index of the second of two classes, or of the first if it is a name and clearly the one to find."""
+    second = model.scorer.classes[1]
+    counts = model.data.class_counts or (0, 0)
+    return 0 if isinstance(second, str) and second.lower() not in AFFIRMATIVE and counts[0] <= counts[1] else 1
+
+
+def _find_positive(model: TrainedModel, label: Label | None) -> int | None:
+    classes = model.scorer.classes
+    if label is not None:
+        if label not in classes:
+            known = ", ".join(map(repr, classes[:10])) or "it has none, so omit positive"
+            raise ConfigError(f"positive must be one of the model's classes ({known}); got {label!r}.")
+        return classes.index(label)
+    if classes and not (len(classes) == 2 and guess_positive(model) == 1):
+        raise ConfigError(
+            f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
+            f"it, as in positive={classes[0]!r}."
+        )
+    return 1 if classes else None
+
+
+def choose_threshold(model: TrainedModel, data: Any, goal: DecisionThreshold, min_rows: int = 1) -> DecisionThreshold:
+    """Return `goal` with the value that meets it on the data, which must have `min_rows` positive rows.
+
+    One pass reduces the rows to a histogram. The value is the edge of a bin, so its counts are exact, and rows with
+    equal probabilities stay together.
+    """
+    metric = ScoreHistogram(1 if goal.positive is None else goal.positive)
+    counts = model.evaluate(data, metrics=[metric]).get(metric.name, np.zeros((3, BINS)))
+    if counts[2].sum() < min_rows or not counts[0].any():
+        raise DataError(
+            f"A threshold is chosen on negative rows and at least {min_rows} positive ones; got "
+            f"{counts[2].sum():,.0f} positive{'' if counts[0].any() else ' and no negative'} rows. Pass more rows."
+        )
+    # Candidate i flags the bins from filled[i] upward. The last one flags nothing, if the top bin is empty.
+    filled = np.flatnonzero(counts[:2].any(axis=0))
+    filled = np.unique(np.append(filled, BINS - 1))
+    fp, tp, hits = count_flagged(counts)[:, filled]
+    precision = np.divide(tp, tp + fp, out=np.zeros(len(tp)), where=tp > 0)
+    recall = tp / tp[0]
+    if goal.costs is not None:
+        score = -goal.costs[0] * fp - goal.costs[1] * (tp[0] - tp)
+    elif goal.recall is not None:
+        score = recall >= goal.recall * (1 - ROUNDING)
+    else:
+        assert goal.precision is not None
+        score = tp * (precision >= goal.precision * (1 - ROUNDING))
+        if not score.any():
+            raise DataError(
+                f"No threshold reaches a precision of {goal.precision:g} on these rows; the highest is "
+                f"{math.floor(1000 * precision.max()) / 1000:g}. Lower the goal, or improve the model."
+            )
+    best = np.flatnonzero(score == score.max())[-1]  # of equally good candidates, the one that flags the fewest rows
+    # The middle of the gap below the flagged rows keeps their decisions under another rounding, as in ONNX.
+    edges = get_bin_edges()
+    value = (edges[filled[best - 1] + 1] + edges[filled[best]]) / 2 if best else edges[filled[0]] / 2
+    outcome = f"a precision of {precision[best]:.3f} and a recall of {recall[best]:.3f}"
+    inform(log, "The threshold %.4g has %s on these rows", value, outcome, quiet=True)
+    if goal.precision is not None and hits[best] < FEW_HITS:
+        question(log, "The precision rests on only %d positive rows. Pass more rows, or lower the goal", hits[best])
+    return replace(goal, value=float(value))
+
+
+def count_flagged(histogram: Array) -> Array:
+    """Return the sums (3, BINS) of each bin of a `ScoreHistogram` and of all higher bins."""
+    return np.cumsum(histogram[:, ::-1], axis=1)[:, ::-1]

@@ -1,0 +1,47 @@
+"""The threshold that turns a model's scores into decisions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from sparkdl._base.typing import Array
+
+
+@dataclass(frozen=True)
+class DecisionThreshold:
+    """A threshold from `TrainedModel.with_threshold`, and the goal that it was chosen for, if any.
+
+    Attributes:
+        value: The lowest probability of a positive prediction, or the highest normal anomaly score.
+        positive: Index of the class that the threshold applies to. None for tags and anomalies.
+        precision: The lowest acceptable precision.
+        recall: The lowest acceptable recall.
+        costs: The costs of a false positive and of a false negative.
+    """
+
+    value: float
+    positive: int | None = None
+    precision: float | None = None
+    recall: float | None = None
+    costs: tuple[float, ...] | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "costs", None if self.costs is None else tuple(self.costs))
+
+    @property
+    def has_goal(self) -> bool:
+        return (self.precision, self.recall, self.costs) != (None, None, None)
+
+    def decide(self, p: Array) -> Array:
+        """Convert probabilities of tags or classes (N, K), or of class 1 (N, 1), to decisions of 0 or 1."""
+        if self.positive is None:
+            return np.where(np.isnan(p), p, p.astype(np.float64) >= self.value)
+        is_single = p.shape[1:] in ((), (1,))
+        scores = (np.column_stack([1 - p, p]) if is_single else p).astype(np.float64)
+        # Below the threshold, the most probable of the other classes wins.
+        scores[:, self.positive] = np.where(scores[:, self.positive] >= self.value, np.inf, -np.inf)
+        chosen = scores.argmax(axis=1)[:, None] == np.arange(scores.shape[1])
+        decisions = (chosen[:, 1].reshape(p.shape) if is_single else chosen).astype(p.dtype)
+        return np.where(np.isnan(p), p, decisions)

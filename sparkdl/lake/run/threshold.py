@@ -1,0 +1,44 @@
+"""Passing the production version's decision threshold on to a candidate."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from sparkdl.api.inspection.thresholds import choose_threshold, create_threshold, set_threshold
+from sparkdl.api.model import TrainedModel
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.promotion.gate import PromotionVerdict
+
+MIN_POSITIVE_ROWS = 50  # with fewer, a new value is noisier than the old one is stale
+
+
+@dataclass
+class ThresholdHeir:
+    """Gives a candidate the threshold of `production`, and collects the findings for the verdict."""
+
+    production: TrainedModel | None
+    warnings: list[str] = field(default_factory=list)
+    reasons: list[str] = field(default_factory=list)
+
+    def apply(self, model: TrainedModel, holdout: Any) -> TrainedModel:
+        """Return the model with the same value, or with one that meets the same goal on the held-out rows."""
+        if self.production is None or (old := self.production.data.threshold) is None:
+            return model
+        label = None if old.positive is None else self.production.scorer.classes[old.positive]
+        try:
+            kept = replace(old, positive=create_threshold(model, old.value, label).positive)
+        except ConfigError:
+            self.reasons.append("the production version's threshold does not apply to its predictions")
+            return model
+        try:
+            chosen = choose_threshold(model, holdout, kept, MIN_POSITIVE_ROWS) if kept.has_goal else kept
+        except DataError as e:
+            self.warnings.append(f"the threshold stays at {old.value:.4g}, and may miss its goal. {e}")
+            chosen = kept
+        return set_threshold(model, chosen)
+
+    def amend(self, verdict: PromotionVerdict) -> PromotionVerdict:
+        """Add the findings of `apply` to the candidate's verdict."""
+        reasons = (*verdict.reasons, *self.reasons)
+        return replace(verdict, reasons=reasons, warnings=(*verdict.warnings, *self.warnings))
