@@ -11,6 +11,7 @@ from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.fitting.shards.sample import MAX_VALUES, Rows
 from sparkdl.nn import GraphLoss, Loss, Model, OperatorGraph, PerPixel, PerStep, SoftmaxCrossEntropy
+from sparkdl.nn.losses.function import FunctionLoss
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
@@ -19,6 +20,8 @@ MIN_PROBABILITY = 1e-12  # keeps the loss finite on a class that the training ro
 MAX_SCORED_OUTPUTS = 1 << 26
 MAX_OUTPUT = 2.0**64
 BISECTIONS = 130  # narrow the range of outputs to 1e-19
+MAX_FITTED_OUTPUTS = 1 << 17  # on which the best constant of a custom loss is searched
+SEARCH_STEPS = 100
 
 
 def choose_scoring_stride(fit_spec: FitSpec, rows: Rows) -> int:
@@ -32,13 +35,55 @@ def score_baseline(fit_spec: FitSpec, train: Rows, scored: Rows) -> dict[str, An
     """Fit the baseline on `train` and return its loss and metrics on `scored`, or {} if the loss allows none."""
     if not fit_spec.model.loss.comparable or not len(train.y):
         return {}
-    results = _score_constant(fit_spec, train, scored)
+    z = _find_baseline_outputs(fit_spec, train)
+    results = _score_constant(fit_spec, z, scored)
     loss = unwrap_loss(fit_spec.model.loss)
     if results and isinstance(loss, SoftmaxCrossEntropy) and loss.class_weights is not None:
         # Any model beats the plain frequencies under a weighted loss, whose best constant is the weighted frequencies.
         w = train.w * loss.build_class_weights(len(fit_spec.info.classes))[train.y]
-        results["loss"] = _score_constant(fit_spec, train._replace(w=w), scored).get("loss", results["loss"])
+        z = _find_baseline_outputs(fit_spec, train._replace(w=w))
+        results["loss"] = _score_constant(fit_spec, z, scored).get("loss", results["loss"])
+    is_custom = isinstance(loss, FunctionLoss | GraphLoss) or not type(loss).__module__.startswith("sparkdl.")
+    if results and z is not None and is_custom:
+        # The loss may read its outputs on any scale, such as a logarithm, where the mean label is absurd.
+        best = _score_constant(fit_spec, _minimize_loss(fit_spec, z, train), scored)
+        results["loss"] = float(np.fmin(results["loss"], best["loss"]))
     return results
+
+
+def _minimize_loss(fit_spec: FitSpec, start: Array, train: Rows) -> Array:
+    """Search the constant outputs with the lowest loss. Rprop (Riedmiller 1993) needs no scale, only the signs."""
+    stride = math.ceil(len(train.y) * start.size / MAX_FITTED_OUTPUTS)
+    y = train.y[::stride]
+    w = None if fit_spec.info.spec.weight is None else train.w[::stride]
+
+    def measure(z: Array) -> tuple[float, Array]:
+        with np.errstate(all="ignore"):
+            total, _, dz = fit_spec.model.loss(np.repeat(z, len(y), axis=0), y, w)
+            return total if math.isfinite(total) else math.inf, np.sign(dz.sum(axis=0, keepdims=True))
+
+    best = start
+    lowest, direction = measure(start)
+    if not math.isfinite(lowest):
+        best = np.zeros_like(start)
+        lowest, direction = measure(best)
+    z = best
+    step = 0.1 * np.maximum(np.abs(z), 1)
+    for _ in range(SEARCH_STEPS):
+        trial = z - step * direction
+        total, signs = measure(trial)
+        if not math.isfinite(total):  # outside the domain of the loss
+            step /= 2
+            continue
+        step *= np.where(signs * direction > 0, 1.2, 0.5)
+        z = trial
+        direction = signs
+        if total < lowest:
+            best = z
+            lowest = total
+        if (step < 1e-4 * np.maximum(np.abs(z), 1)).all():
+            break
+    return best
 
 
 def predict_constant(model: Model, info: DataInfo, y: Array, w: Array) -> Array:
@@ -51,9 +96,12 @@ def predict_constant(model: Model, info: DataInfo, y: Array, w: Array) -> Array:
     return prediction
 
 
-def _score_constant(fit_spec: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
+def _find_baseline_outputs(fit_spec: FitSpec, train: Rows) -> Array | None:
+    return find_constant_outputs(fit_spec.model, predict_constant(fit_spec.model, fit_spec.info, train.y, train.w))
+
+
+def _score_constant(fit_spec: FitSpec, z: Array | None, scored: Rows) -> dict[str, Any]:
     model = fit_spec.model
-    z = find_constant_outputs(model, predict_constant(model, fit_spec.info, train.y, train.w))
     if z is None:
         return {}
     y = scored.y
