@@ -37,7 +37,7 @@ def _convert_cells(frame: Any) -> pa.Table:
         if column.dtype != np.dtype(object):
             continue
         first = next((value for value in column if not isinstance(value, float | None)), None)
-        if getattr(first, "ndim", 0) > 1 and not is_vector(first):
+        if (getattr(first, "ndim", 0) > 1 and not is_vector(first)) or _mixes_array_types(first, column):
             frame = frame.copy(deep=False)
             frame.isetitem(i, column.map(lambda value: value.tolist() if hasattr(value, "tolist") else value))
         elif isinstance(first, list | tuple | dict) and _has_mixed_items(column):
@@ -51,6 +51,11 @@ def _convert_cells(frame: Any) -> pa.Table:
     for i, values in vectors.items():
         table = table.set_column(i, table.field(i).name, values)
     return table
+
+
+def _mixes_array_types(first: object, cells: Any) -> bool:
+    """Return whether arrays of objects stand beside others. PySpark gives an empty list of structs the type float64."""
+    return isinstance(first, np.ndarray) and len({c.dtype.hasobject for c in cells if isinstance(c, np.ndarray)}) > 1
 
 
 def _has_mixed_items(cells: Any) -> bool:
