@@ -32,7 +32,7 @@ SAMPLE_BYTES = 32 << 20
 
 def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> DataSpec:
     """Return the spec of a new model with the column kinds that `inference` allows to guess."""
-    spec = _infer_event_fields(spec, source)
+    spec = infer_event_fields(spec, source)
     sample = _sample_columns(source, spec, inference)
     if inference.infers_kinds:
         spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
@@ -41,7 +41,7 @@ def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible
     return encodings.reread_categories(spec, sample, inference) if _rereads(spec, inference) else spec
 
 
-def _infer_event_fields(spec: DataSpec, source: Source) -> DataSpec:
+def infer_event_fields(spec: DataSpec, source: Source) -> DataSpec:
     """Declare the fields of each events column. The first rows would not do, since early histories are often empty."""
     kinds = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
     kinds = {name: kind for name, kind in {**kinds, **spec.columns}.items() if isinstance(kind, Events)}

@@ -160,13 +160,13 @@ def _join_cells(columns: Sequence[pa.ChunkedArray]) -> pa.ChunkedArray:
 
 
 def _iter_texts(column: pa.ChunkedArray) -> Iterator[pa.ChunkedArray]:
-    """Yield the strings of a column, including those in its lists, maps and structs."""
+    """Yield the strings of a column, including those in its lists, maps and structs, and the integers of structs."""
     kind = column.type
     if _is_text(kind):
         yield column.cast(pa.large_string())
     elif pa.types.is_struct(kind):
         for field in column.flatten():
-            yield from _iter_texts(field)
+            yield from _iter_texts(field.cast(pa.string()) if pa.types.is_integer(field.type) else field)
     elif pa.types.is_map(kind):
         yield from _iter_texts(column.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
     elif pa.types.is_nested(kind):

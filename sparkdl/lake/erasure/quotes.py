@@ -55,13 +55,17 @@ def collect_categories(registry: Registry, versions: Collection[str], column: st
         with suppress(OSError, *DAMAGED):
             stored = read_checksummed_json(registry.files, posixpath.join(folder, STATISTICS))
             columns = ReferenceStatistics.from_json(stored).columns.items()
-            values.update(
-                *(c.counts for n, c in columns if isinstance(c, CategoryCounts) and column in ("", n.lower()))
-            )
+            values.update(*(c.counts for n, c in columns if isinstance(c, CategoryCounts) and is_meant(column, n)))
         with suppress(OSError, SparkdlError):
             vocabularies = get_vocabularies(load(posixpath.join(folder, "model")).data)
             values.update(*(each.to_pylist() for n, each in vocabularies.items() if column in ("", n.lower())))
     return {text for text in map(str, values) if len(text) >= MIN_VALUE_LENGTH}
+
+
+def is_meant(column: str, name: str) -> bool:
+    """Return whether a mask's column, or "" for any, means `name`, which may be a summary such as "a (latest b)"."""
+    parts = re.split(r" \((?:latest )?", name.lower().removesuffix(")"))
+    return column in ("", name.lower(), ".".join(parts), *parts)
 
 
 def remove_messages(record: Mapping[str, Any]) -> dict[str, Any]:

@@ -5,8 +5,17 @@ from __future__ import annotations
 import hashlib
 import posixpath
 from collections.abc import Collection
+from contextlib import suppress
+from typing import cast
 
-from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories, parse_masks
+import pyarrow as pa
+
+from sparkdl.api.model import load
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.event_encoder import list_event_encoders
+from sparkdl.data.tabular.kinds.events import Events, read_codes
+from sparkdl.errors import SparkdlError
+from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories, is_meant, parse_masks
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.upgrade import check_format_version
@@ -49,4 +58,21 @@ def find_versions_with_categories(registry: Registry, texts: Collection[str]) ->
     def has_text(version: str, column: str, text: str) -> bool:
         return text.lower() in map(str.lower, collect_categories(registry, [version], column))
 
-    return tuple(v.name for v in registry.versions() if any(has_text(v.name, *mask) for mask in parse_masks(texts)))
+    masks = parse_masks(texts)
+    return tuple(
+        version.name
+        for version in registry.versions()
+        if any(has_text(version.name, *mask) or _has_event_category(version.model_path, *mask) for mask in masks)
+    )
+
+
+def _has_event_category(model_path: str, column: str, text: str) -> bool:
+    """Return whether the vocabulary of an event field has the hash of `text`. `column` may name the field."""
+    codes = read_codes("", pa.array([text, text.lower(), text.upper()]), (), InvalidRowCollector(3))
+    with suppress(OSError, SparkdlError):
+        for encoder in list_event_encoders(load(model_path).data.preprocess):
+            keys = cast(Events, encoder.column.kind).categories
+            for key, vocabulary in zip(keys, encoder.vocabularies, strict=True):
+                if is_meant(column, f"{encoder.column.name} ({key})") and {*codes} & {*vocabulary.values.to_pylist()}:
+                    return True
+    return False

@@ -34,7 +34,7 @@ from sparkdl.lake.monitoring.inputs import ColumnMeasurement, ColumnReference, E
 from sparkdl.lake.monitoring.reference import VersionReference
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.serving import VERSION
-from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked_values
+from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked_values, select_contents
 from sparkdl.lake.validation.summaries import summarize_column
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks.groups import collect, map_groups
@@ -134,7 +134,7 @@ def _select_columns(
     columns |= {(name,): quote_column(name) for name in present if name.startswith((VALUES, AMBIGUOUS, LABEL))}
     columns |= {("slice", name): quote_column(name).cast("string") for name in slices if name in present}
     for reference in references.values():
-        columns |= {("content", name): quote_column(name) for name in reference.contents if name in present}
+        columns |= {("content", name): column for name, column in select_contents(rows, reference.contents).items()}
         for name in filter(present.__contains__, reference.columns):
             key = _get_input_key(name, reference.columns[name])
             if key[0] == "presence":  # the values may be large

@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl._base.versions import try_cast
-from sparkdl.data import Image, Number, Text
+from sparkdl.data import Events, Image, Number, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import quote_column
@@ -31,6 +31,7 @@ from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.fitting.guesses.reading import infer_event_fields
 from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
@@ -269,7 +270,7 @@ def classify_columns(
         labels = sample_strings(df, [spec.label_name])[spec.label_name]
         formatted |= {spec.label_name} if spec.label_unit or find_label_unit(labels, spec.missing) else set()
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
-    contents = {}
+    contents = dict[str, Content]()
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind = types[name].partition("(")[0]
         declared = spec.columns.get(name) or detected.get(name)
@@ -286,7 +287,19 @@ def classify_columns(
                 own = spec.label_tasks.get(name)
                 categorical = own == "classification" if own else kind in ("boolean", "string")
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
+    inferred = infer_event_fields(spec, open_source(df)).columns
+    contents |= {name: asdict(kind) for name, kind in inferred.items() if isinstance(kind, Events)}
     return ColumnNamesByType(*(tuple(names) for names in groups.values())), contents
+
+
+def select_contents(df: DataFrame, contents: Mapping[str, Content]) -> dict[str, Column]:
+    """Select the input of `summarize_column` for each of the columns that `df` can provide it for."""
+    columns = {}
+    for name, content in contents.items():
+        needed = [name] if isinstance(content, str) else [name, *filter(None, [content["time"]])]
+        if {*needed} <= {*df.columns}:
+            columns[name] = quote_column(name) if isinstance(content, str) else F.struct(*map(quote_column, needed))
+    return columns
 
 
 def _find_content(
@@ -319,7 +332,7 @@ def profile_rows(
     """
     contents = contents or {}
     columns = [quote_column(partition).cast("string"), row_hash(df), *select_checked_values(df, kinds, missing)]
-    columns += map(quote_column, contents)
+    columns += select_contents(df, contents).values()
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
     elements = name_categorical_summaries(contents)
     numbers = (name for name in name_summaries(contents) if name not in elements)

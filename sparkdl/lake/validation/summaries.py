@@ -1,4 +1,4 @@
-"""Summary statistics of each image, list or text, which data checks and monitoring treat as further columns."""
+"""Summary statistics of each image, list, history or text, which data checks and monitoring treat as columns."""
 
 from __future__ import annotations
 
@@ -16,12 +16,17 @@ import pyarrow.compute as pc
 from sparkdl._base.images import open_reduced_image
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_list, is_number, is_text
+from sparkdl.data.io.normalize import measure_lists
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.kept_events import select_events
+from sparkdl.data.tabular.kinds.events import Events, read_numbers
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value
 
-Content = Literal["image", "list", "strings", "text"]
+# The content of an events column is the arguments of its kind.
+Content = Literal["image", "list", "strings", "text"] | Mapping[str, Any]
 
-STATISTICS: Mapping[Content, tuple[str, ...]] = {
+STATISTICS: Mapping[str, tuple[str, ...]] = {
     "image": ("brightness", "contrast", "height", "width"),
     "list": ("length", "mean", "spread"),
     "strings": ("length", "element"),
@@ -32,16 +37,36 @@ SIDE = 32  # pixels that suffice to measure an image
 
 def name_summaries(contents: Mapping[str, Content]) -> dict[str, str]:
     """Map the name of each summary, such as "photo (brightness)", to its column."""
-    return {f"{name} ({statistic})": name for name, content in contents.items() for statistic in STATISTICS[content]}
+    return {f"{name} ({each})": name for name, content in contents.items() for each in _list_statistics(content)}
 
 
 def name_categorical_summaries(contents: Mapping[str, Content]) -> list[str]:
     """List the summaries that are categories. All others are numbers."""
-    return [f"{name} (element)" for name, content in contents.items() if content == "strings"]
+    return [f"{name} ({each})" for name, content in contents.items() for each in _list_categories(content)]
+
+
+def _list_statistics(content: Content) -> tuple[str, ...]:
+    if isinstance(content, str):
+        return STATISTICS[content]
+    numbers = (f"latest {key}" for key in content["numbers"])
+    return "length", "age of the latest", *numbers, *_list_categories(content)
+
+
+def _list_categories(content: Content) -> list[str]:
+    if isinstance(content, str):
+        return ["element"] if content == "strings" else []
+    return [f"latest {key}" for key in content["categories"]]
 
 
 def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str, pa.Array]:
-    """Compute a column's summaries, by name. They are NaN for missing and unreadable values."""
+    """Compute a column's summaries, by name. They are NaN for missing and unreadable values.
+
+    The values of an events column are structs of the column and its time column, if it has one.
+    """
+    if not isinstance(content, str):
+        kind = Events(**{**content, "length": 1, "matches": ()})
+        columns = _measure_events(kind, name, pa.RecordBatch.from_struct_array(values))
+        return dict(zip(name_summaries({name: content}), columns, strict=True))
     if content == "strings":
         samples = [_sample_element(value) for value in values.to_pylist()]
         lengths = pa.array([length for length, _ in samples], pa.float64())
@@ -55,8 +80,31 @@ def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str,
         numbers = np.array([_measure_json(text) for text in values.to_pylist()]).reshape(len(values), -1)
     else:
         numbers = _measure_lists(values)
-    columns = (pa.array(column, pa.float64()) for column in numbers.astype(np.float64).T)
+    columns = [pa.array(column, pa.float64()) for column in numbers.astype(np.float64).T]
     return dict(zip(name_summaries({name: content}), columns, strict=True))
+
+
+def _measure_events(kind: Events, name: str, rows: pa.RecordBatch) -> list[pa.Array]:
+    """Return each history's length, and the age and the fields of its latest event, in which a change shows first."""
+    lists = rows.column(name)
+    if is_text(lists.type):  # a request log holds JSON
+        try:
+            lists = pa.array([json.loads(text or "null") for text in lists.to_pylist()])
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            if len(rows) > 1:  # requests may give a field in different types
+                halves = (
+                    _measure_events(kind, name, half) for half in (rows[: len(rows) // 2], rows[len(rows) // 2 :])
+                )
+                return list(map(pa.concat_arrays, zip(*halves, strict=True)))
+            lists = pa.nulls(1)
+    fields, row, ages = select_events(kind, name, rows.set_column(0, name, lists))
+    absent = pa.nulls(len(row))
+    numbers = [read_numbers(key, fields.get(key, absent), (), InvalidRowCollector(len(row))) for key in kind.numbers]
+    latest = [pa.array(x, pa.float64()) for x in (ages, *numbers)]
+    latest += [fields.get(key, absent).cast(pa.string()) for key in kind.categories]
+    positions = pc.index_in(np.arange(len(rows)), pa.array(row))
+    lengths = measure_lists(lists) if is_list(lists.type) else np.zeros(len(rows))
+    return [pa.array(lengths, pa.float64()), *(column.take(positions) for column in latest)]
 
 
 def _sample_element(value: Any) -> tuple[float, str | None]:

@@ -1,0 +1,52 @@
+"""The events of raw histories that a model reads, with their original values, for explanations and data checks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._base.inputs import join_histories
+from sparkdl._base.typing import Array
+from sparkdl.data.io.arrow import is_list
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.kinds.base import Markers
+from sparkdl.data.tabular.kinds.events import Events, flatten_events
+
+POSITION = "__position"  # a field that follows each event through the sorting and the truncation
+
+
+class KeptEvents(NamedTuple):
+    """The fields (M,) of the events, oldest first within a row, their rows (M,), and their ages (M,) or NaN."""
+
+    fields: dict[str, pa.Array]
+    row: Array
+    ages: Array
+
+
+def select_events(kind: Events, name: str, rows: pa.RecordBatch, missing: Markers = ()) -> KeptEvents:
+    """Select the events that `kind` keeps of the column `name`. `rows` must also have the kind's time column."""
+    lists = decode_arrow_encodings(rows.column(name))
+    fields, row = flatten_events(lists) if is_list(lists.type) else ({}, np.empty(0, int))
+    starts = np.searchsorted(row, np.arange(len(rows) + 1))
+    ordering = Events(kind.time, kind.length, numbers=(POSITION,), times=kind.times, age=kind.age)
+    numbered = fields | {POSITION: pa.array(np.arange(len(row)) - starts[row])}
+    x, lengths = join_histories(store_events(ordering, name, numbered, starts, rows, missing), ordering.stored_width)
+    kept = starts[:-1].repeat(lengths) + x[:, len(kind.age_fields)].astype(int)
+    ages = x[:, 0] if kind.age_fields else np.full(len(x), np.nan)
+    return KeptEvents({key: values.take(kept) for key, values in fields.items() if key in kind.fields}, row[kept], ages)
+
+
+def store_events(
+    kind: Events, name: str, fields: Mapping[str, pa.Array], starts: Array, rows: pa.RecordBatch, missing: Markers
+) -> Array:
+    """Return the stored histories (N,) that `rows` would have with other events, split at `starts` (N + 1,)."""
+    lists = pa.LargeListArray.from_arrays(starts, pa.StructArray.from_arrays(list(fields.values()), list(fields)))
+    others = [decode_arrow_encodings(rows.column(each)) for each in kind.row_columns]
+    values = pa.StructArray.from_arrays([lists, *others], [name, *kind.row_columns])
+    return np.array(
+        kind.serialize_examples(name, values, rows, missing, InvalidRowCollector(len(rows))).payloads, object
+    )
