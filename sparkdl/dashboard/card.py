@@ -74,6 +74,12 @@ def render_comparison(tables: Mapping[str, Sequence[Sequence[str]]], notes: Sequ
     return str(_load_macros().comparison(tables, notes))
 
 
+def render_explanation(sections: Sequence[Any]) -> str:
+    """Render the `Section`s of an explanation as tables, with a bar for each effect."""
+    largest = max((abs(effect) for section in sections for effect in section.effects), default=0.0)
+    return str(_load_macros().explanation(sections, largest or 1.0))
+
+
 def _describe_status(record: Mapping[str, Any], is_final: bool) -> str:
     status = record["status"]
     elapsed = format_duration(record["seconds"])

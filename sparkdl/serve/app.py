@@ -167,12 +167,13 @@ class ScoringApp:
 
     def _answer(self, body: bytes, media_type: str) -> Response:
         model, query = self._models.route(partial(parse_query, body, media_type))
+        explanations = model.explain(query) if query.explain else None
         if self._request_log is None or not query.rows:
             predictions = model.predict(query)
         else:
             predictions, outputs = model.predict_for_log(query)
             self._request_log.add(model, query.rows, outputs, len(body))
-        reply = encode_reply(predictions, model.version)
+        reply = encode_reply(predictions, model.version, explanations)
         self._models.remember(model, query)
         own = self._board.own
         own["rows"] += len(query.rows)

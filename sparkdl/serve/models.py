@@ -16,8 +16,10 @@ import pyarrow as pa
 
 from sparkdl._base.inputs import concatenate_padded
 from sparkdl.api.inference.image_requests import decode_base64_images
+from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
@@ -31,6 +33,8 @@ from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.registry import get_task
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 
+MAX_EXPLAINED_ROWS = 32
+MAX_EXPLAINING_PREDICTIONS = 10_000  # per request, unless one row needs more
 EXCERPT_ROWS = 16
 EXCERPT_HISTORY_ROWS = 1000
 VALUES = {"probability": True}
@@ -88,6 +92,27 @@ class LoadedModel:
             return self._score(query.rows, query.params), logged
         is_plain = not self.model.classes or query.params.get("probability")
         return values if is_plain else self._scorer.decode_labels(scores), logged
+
+    def explain(self, query: Query) -> list[dict[str, Any] | None]:
+        """Return `Attributions.describe` of each row. Raise DataError if there are too many rows."""
+        explainer = Explainer.create(self._scorer, target=query.explain if isinstance(query.explain, str) else None)
+        most = min(MAX_EXPLAINED_ROWS, max(1, MAX_EXPLAINING_PREDICTIONS // explainer.count_predictions(self._scorer)))
+        if len(query.rows) > most:
+            raise DataError(f"A request with params.explain may have {most} rows; got {len(query.rows):,}. Send fewer.")
+
+        def describe(rows: list[Row]) -> list[dict[str, Any] | None]:
+            frame = self._build_frame(unify_types(rows, self.columns))
+            result = explainer.explain_rows(self._scorer, convert_prediction_input(frame, self.model.data))
+            return [result.describe(i) for i in range(len(rows))]
+
+        if not query.rows:
+            return []
+        rows = self._fill_omitted(query.rows)
+        if not self._skips_invalid:
+            return describe(rows)
+        parts = score_readable_rows(describe, rows, self.columns)
+        found = {i: each for indices, part in parts for i, each in zip(indices, part, strict=True)}
+        return [found.get(i) for i in range(len(rows))]
 
     def select_logged(self, rows: list[Row], values: Any, extra: Sequence[str]) -> tuple[Sequence[str], list[Row], Any]:
         """Return the columns, the rows and the outputs to log, given the second result of `predict_for_log`."""
@@ -186,8 +211,10 @@ class LoadedModel:
         return self._score_frame(rows, params)
 
     def _score_frame(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
-        frame = unify_time_columns(pd.DataFrame(rows, dtype=object), keeps_offsets=True)
-        return self._adapter.predict(self._decode_images(frame), params)
+        return self._adapter.predict(self._build_frame(rows), params)
+
+    def _build_frame(self, rows: list[Row]) -> pd.DataFrame:
+        return self._decode_images(unify_time_columns(pd.DataFrame(rows, dtype=object), keeps_offsets=True))
 
     def _check_params(self, params: Mapping[str, Any]) -> None:
         for name, value in params.items():

@@ -24,11 +24,15 @@ Row = dict[str, Any]
 
 
 class Query(NamedTuple):
-    """The rows of a request, its inference parameters, and whether its values came without names."""
+    """The rows of a request, its inference parameters, and whether its values came without names.
+
+    `explain` is the param that asks for explanations: true, or the target to explain.
+    """
 
     rows: list[Row]
     params: Mapping[str, Any]
     is_positional: bool = False
+    explain: bool | str = False
 
 
 def parse_query(body: bytes, media_type: str, columns: Sequence[str]) -> Query:
@@ -52,7 +56,9 @@ def parse_query(body: bytes, media_type: str, columns: Sequence[str]) -> Query:
     if not isinstance(params, dict):
         raise DataError('params must be an object, such as {"probability": true}.')
     rows, is_positional = _list_rows(layouts[0], content[layouts[0]], columns)
-    return Query(rows, params, is_positional)
+    if not isinstance(explain := params.pop("explain", False), bool | str):
+        raise DataError(f"params.explain must be true, or the class or label to explain as a string; got {explain!r}.")
+    return Query(rows, params, is_positional, explain)
 
 
 def _list_rows(layout: str, content: Any, columns: Sequence[str]) -> tuple[list[Row], bool]:
@@ -83,11 +89,14 @@ def _name_values(rows: list[Any], names: Any) -> list[Row]:
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
-def encode_reply(predictions: Any, version: str) -> bytes:
+def encode_reply(predictions: Any, version: str, explanations: Sequence[Any] | None = None) -> bytes:
     """Encode predictions as standard JSON, in which a missing number is null."""
     if isinstance(predictions, pd.DataFrame):
         predictions = predictions.to_dict("records")
-    return json.dumps({"predictions": _to_json(predictions), "model_version": version}, allow_nan=False).encode()
+    reply = {"predictions": _to_json(predictions), "model_version": version}
+    if explanations is not None:
+        reply["explanations"] = _to_json(explanations)
+    return json.dumps(reply, allow_nan=False).encode()
 
 
 def _to_json(value: Any) -> Any:

@@ -9,28 +9,40 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._base.distinct import apply_to_distinct_rows
 from sparkdl._base.limits import MAX_REPEATS, check_limit
-from sparkdl._base.text import format_suggestion
+from sparkdl._base.text import format_suggestion, format_table
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
-from sparkdl.data import DataInfo
+from sparkdl.api.inspection.explained_rows import MAX_REMOVED_EVENTS, ExplainedRows
+from sparkdl.api.inspection.explanation_views import Section, plot_explanation, tabulate_explanation
+from sparkdl.data import DataInfo, Events
 from sparkdl.data.info import get_statistics
 from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.event_encoder import list_event_encoders
+from sparkdl.data.tabular.kept_events import select_events, store_events
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
 from sparkdl.errors import ConfigError
+from sparkdl.storage.figures import save_figure
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 __all__ = ["Attributions"]
 
 PERMUTATIONS = 16
+MAX_PRINTED_ROWS = 3
 MAX_FEATURES = 2000  # time and memory per row grow with the square of the number of features
 MAX_MIXED_VALUES = 1 << 19  # of the inputs that are scored at once
 
@@ -38,6 +50,9 @@ MAX_MIXED_VALUES = 1 << 19  # of the inputs that are scored at once
 @dataclass(frozen=True, eq=False)
 class Attributions:
     """Feature attributions of N rows. Returned by `TrainedModel.explain`. Skipped rows are NaN.
+
+    It prints the first rows as tables, and as bar charts in a notebook. The attribution of an events column includes
+    the comparison of its events with the row's time and values.
 
     Attributes:
         features: The F feature names.
@@ -48,6 +63,65 @@ class Attributions:
     features: tuple[str, ...]
     values: Array
     baseline: Array
+    _rows: ExplainedRows = None
+
+    def describe(self, row: int = 0) -> dict[str, Any] | None:
+        """Explain one row in terms of its raw values.
+
+        Args:
+            row: Position of the row.
+
+        Returns:
+            None for a skipped row. Otherwise the "label" column, the explained "target", "is_probability", the
+                "prediction", the "baseline" and the "features", largest effect first. A feature has a "name", a
+                "value", the baseline's value as "typical", and its attribution as "effect". For an events column,
+                "value" is the number of events, "typical" its training mean, and "compared_with" the baseline's. Its
+                "events" are up to five of the latest 256, with their "fields". The "effect" of an event is the
+                prediction minus the prediction without that event.
+
+        Raises:
+            ConfigError: If there is no such row.
+        """
+        count = len(self.values)
+        if not isinstance(row, int | np.integer) or not -count <= row < count:
+            raise ConfigError(f"row must be the position of one of the {count:,} explained rows; got {row!r}.")
+        if np.isnan(self.baseline[row]):
+            return None
+        return self._rows.describe(row % count, self.values[row], self.baseline[row])
+
+    def plot(self, path: str | os.PathLike[str] | None = None, row: int = 0, *, overwrite: bool = False) -> Figure:
+        """Plot the largest effects of one row's features and events as a bar chart.
+
+        Args:
+            path: Optional image file to write (.png, .svg or .pdf).
+            row: Position of the row.
+            overwrite: Replace the file even if sparkdl did not write it.
+
+        Returns:
+            The matplotlib figure.
+
+        Raises:
+            ConfigError: If there is no such row, or sparkdl did not write the existing file and `overwrite` is false.
+            ImportError: If matplotlib is not installed.
+        """
+        return save_figure(plot_explanation(tabulate_explanation(self.describe(row), row)), path, overwrite=overwrite)
+
+    def __repr__(self) -> str:
+        tables = (f"{title}\n{format_table(cells, align='<')}".rstrip() for title, cells, *_ in self._tabulate())
+        return "\n\n".join(tables)
+
+    def _repr_html_(self) -> str:
+        from sparkdl.dashboard.card import render_explanation
+
+        return render_explanation(self._tabulate())
+
+    def _tabulate(self) -> list[Section]:
+        shown = min(len(self.values), MAX_PRINTED_ROWS)
+        sections = [section for row in range(shown) for section in tabulate_explanation(self.describe(row), row)]
+        note = Section(
+            f"{shown} of {len(self.values):,} rows are shown. See describe(row) and plot(row=row).", [], [], []
+        )
+        return sections if 0 < shown == len(self.values) else [*sections, note]
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,6 +135,7 @@ class Explainer:
         baseline: The encoded baseline row (1, width).
         output: Index of the prediction to explain, or None for each row's most probable label.
         ranks: Position of each feature in each of the P permutations, with shape (P, F).
+        reference: The raw value of each feature in the baseline row.
         terms: A function of the network's outputs that replaces the estimate, if a prediction is a sum over features.
     """
 
@@ -68,6 +143,7 @@ class Explainer:
     baseline: Array
     output: int | None
     ranks: Array
+    reference: Mapping[str, Any]
     terms: Callable[[Array], Array] | None = field(default=None, kw_only=True)
 
     @classmethod
@@ -91,10 +167,22 @@ class Explainer:
             if name not in features:
                 suggestion = format_suggestion(name, features)
                 raise ConfigError(f"baseline names {name!r}, which is not a feature. {suggestion}")
-        encoded = _encode_baseline_row(scorer.data, list(features), values)
+        reference = _choose_typical_values(scorer.data, list(features)) | values
+        encoded = _encode_baseline_row(scorer.data, reference, values)
         output = _find_explained_output_index(scorer, target)
         ranks = _draw_feature_permutations(len(features), permutations)
-        return cls(features, encoded, output, ranks, terms=None if values else terms)
+        return cls(features, encoded, output, ranks, reference, terms=None if values else terms)
+
+    def count_predictions(self, scorer: Scorer) -> int:
+        """Return the most predictions that explaining and describing one row takes."""
+        removals = MAX_REMOVED_EVENTS * len(list_event_encoders(scorer.data.preprocess))
+        return len(self.ranks) * (len(self.features) + 1) + removals
+
+    def explain_rows(self, scorer: Scorer, rows: Iterable[pa.RecordBatch] | Array) -> Attributions:
+        """Explain raw rows, and keep them for the tables and charts."""
+        kept = rows if isinstance(rows, np.ndarray) else list(rows)
+        result = scorer.apply_to_preprocessed_rows(partial(self.explain, scorer), kept)
+        return Attributions(tuple(self.features), result[:, :-1], result[:, -1], ExplainedRows(scorer, self, kept))
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
         """Estimate the Shapley values of N preprocessed rows with F features.
@@ -195,21 +283,24 @@ def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | 
     raise ConfigError(f"The attribution target must be one of {listed}; got {target!r}.")
 
 
-def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, Any]) -> Array:
-    """Preprocess the reference row that attributions are relative to into a network input (1, width).
-
-    Features that are not in `values` take a typical training value.
-    """
+def _choose_typical_values(info: DataInfo, names: list[str]) -> dict[str, Any]:
+    """Return a typical raw training value of each feature."""
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
-        features = [feature for feature in fitted.features if not feature.column.origin]
-        row = [values.get(feature.column.name, feature.choose_baseline()) for feature in features]
+        return {each.column.name: each.choose_baseline() for each in fitted.features if not each.column.origin}
+    means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
+    return dict(zip(names, means.tolist(), strict=True))
+
+
+def _encode_baseline_row(info: DataInfo, row: Mapping[str, Any], values: Mapping[str, Any]) -> Array:
+    """Preprocess the row that attributions are relative to into a network input (1, width). The user gave `values`."""
+    fitted = info.preprocess
+    if isinstance(fitted, TableEncoder):
         x = _encode_values(info, fitted, row)
         keyed = x if fitted.statistics is None else _encode_values(info, fitted.key_encoder, row)
         return fitted.append_statistics(x, keyed)
-    means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
     try:
-        x = np.asarray_chkfinite([[values.get(name, mean) for name, mean in zip(names, means, strict=True)]], float)
+        x = np.asarray_chkfinite([list(row.values())], float)
     except (TypeError, ValueError) as e:
         raise ConfigError(
             f"The baseline of this model must hold finite numbers; got {values}. Give each feature in `baseline` a "
@@ -218,11 +309,25 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
     return fitted(x)
 
 
-def _encode_values(info: DataInfo, encoder: TableEncoder, row: list[Any]) -> Array:
+def _encode_values(info: DataInfo, encoder: TableEncoder, row: Mapping[str, Any]) -> Array:
     """Encode one raw value per feature, column by column."""
     info = replace(info, preprocess=encoder, spec=replace(info.spec, lenient=()))
     features = [_declare_unit(feature) for feature in encoder.features if not feature.column.origin]
-    return np.hstack([RawColumnValueEncoder(info, f).encode_batch([v]) for f, v in zip(features, row, strict=True)])
+    return np.hstack([_encode_value(info, feature, row) for feature in features])
+
+
+def _encode_value(info: DataInfo, feature: Feature, row: Mapping[str, Any]) -> Array:
+    name, kind = feature.column.name, feature.column.kind
+    if not isinstance(kind, Events):
+        return RawColumnValueEncoder(info, feature).encode_batch([row[name]])
+    batch = pa.RecordBatch.from_pylist([{each: row[each] for each in (name, *kind.row_columns)}])
+    fields, owners, _ = select_events(kind, name, batch, info.spec.missing)
+    if row[name] and not len(owners):
+        raise ConfigError(
+            f"The baseline of {name!r} must be a list of events before the baseline's time; got {row[name]!r:.200}. "
+            "Give that time in `baseline` too, or omit the events."
+        )
+    return feature.encode(store_events(kind, name, fields, np.array([0, len(owners)]), batch, info.spec.missing))
 
 
 def _declare_unit(feature: Feature) -> Feature:

@@ -1,0 +1,109 @@
+"""The inputs behind attributions: a row's raw values, and the effect of each of its events."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._base.typing import Array
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.data.names import match_batch
+from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.shards.pack import features_to_array
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.entries import expand_vectors
+from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder, list_event_encoders
+from sparkdl.data.tabular.kept_events import select_events, store_events
+
+if TYPE_CHECKING:
+    from sparkdl.api.inspection.attributions import Explainer
+
+MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.
+MAX_LISTED_EVENTS = 5
+MIN_EVENT_SHARE = 0.01  # of the largest effect in the history
+
+
+@dataclass(frozen=True, eq=False)
+class ExplainedRows:
+    """The input of `TrainedModel.explain`. Rows are described on demand, because their events cost predictions."""
+
+    scorer: Scorer
+    explainer: Explainer
+    rows: Array | list[pa.RecordBatch]
+
+    def describe(self, index: int, attributions: Array, baseline: float) -> dict[str, Any]:
+        """Describe a valid row. See `Attributions.describe`."""
+        scorer = self.scorer
+        row = self._select_row(index)
+        x = scorer.apply_to_preprocessed_rows(np.asarray, row if isinstance(row, np.ndarray) else [row])
+        y = scorer.predict_preprocessed(x).ravel()
+        output = int(y.argmax()) if self.explainer.output is None else self.explainer.output
+        features = {
+            name: {"name": name, "value": value, "typical": self.explainer.reference[name], "effect": float(effect)}
+            for name, value, effect in zip(self.explainer.features, self._read_values(row), attributions, strict=True)
+        }
+        for encoder in list_event_encoders(scorer.data.preprocess):
+            features[encoder.column.name] |= self._describe_events(encoder, row, x, output)
+        target = scorer.output_labels[-len(y) :][output]
+        is_named = scorer.predicts_probabilities or isinstance(target, str) or len(y) > 1
+        labels = scorer.data.spec.label_columns
+        return {
+            "label": target if target in labels else ", ".join(labels) or "score",
+            "target": target if is_named else None,
+            "is_probability": scorer.predicts_probabilities,
+            "prediction": float(baseline + attributions.sum()),
+            "baseline": float(baseline),
+            "features": sorted(features.values(), key=lambda feature: -abs(feature["effect"])),
+        }
+
+    def _select_row(self, index: int) -> Array | pa.RecordBatch:
+        if isinstance(self.rows, np.ndarray):
+            return self.rows[index : index + 1]
+        starts = np.cumsum([0, *map(len, self.rows)])
+        batch = np.searchsorted(starts, index, "right") - 1
+        row = self.rows[batch].slice(index - starts[batch], 1)
+        return match_batch(row, self.scorer.data.scoring_spec.required_columns)
+
+    def _read_values(self, row: Array | pa.RecordBatch) -> list[Any]:
+        """Return the value of each feature as it was given."""
+        info = self.scorer.data
+        if isinstance(row, np.ndarray):
+            values = row.ravel().tolist()
+            return values if len(values) == len(self.explainer.features) else [values]  # one vector column
+        if isinstance(info.preprocess, TableEncoder):
+            table = expand_vectors(row, info.scoring_spec, InvalidRowCollector(1))
+            return [table.column(name)[0].as_py() for name in self.explainer.features]
+        storage = info.match_training_column_types(resolve_column_storage(info.scoring_spec, row.schema))
+        return list(features_to_array(row, storage)[0].ravel().tolist())
+
+    def _describe_events(
+        self, encoder: EventsFeatureEncoder, row: pa.RecordBatch, x: Array, output: int
+    ) -> dict[str, Any]:
+        """Count the events that the model reads, and list those whose removal changes the prediction the most."""
+        name = encoder.column.name
+        kind: Any = encoder.column.kind
+        missing = self.scorer.data.spec.missing
+        events = select_events(kind, name, row, missing)
+        count = len(events.row)
+        result: dict[str, Any] = {"value": count, "typical": encoder.mean_length, "events": []}
+        result["compared_with"] = len(self.explainer.reference[name] or ())
+        if not count:
+            return result
+        removed = np.r_[-1, np.arange(count)[-MAX_REMOVED_EVENTS:]]  # the first copy keeps all events
+        copy, kept = np.nonzero(np.arange(count) != removed[:, None])
+        fields = {key: values.take(kept) for key, values in events.fields.items()}
+        starts = np.searchsorted(copy, np.arange(len(removed) + 1))
+        copies = row.select(kind.row_columns or [name]).take(np.zeros(len(removed), int))
+        x = x.repeat(len(removed), axis=0)
+        x[:, self.explainer.features[name]] = encoder.encode(store_events(kind, name, fields, starts, copies, missing))
+        y = self.scorer.predict_preprocessed(x).reshape(len(x), -1)[:, output].astype(np.float64)
+        sizes = np.abs(y[0] - y)
+        for i in np.argsort(-sizes, kind="stable")[:MAX_LISTED_EVENTS]:
+            if sizes[i] > MIN_EVENT_SHARE * sizes.max():
+                own = {key: values[removed[i]].as_py() for key, values in events.fields.items()}
+                result["events"].append({"fields": own, "effect": float(y[0] - y[i])})
+        return result
