@@ -13,6 +13,7 @@ from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.fitting.defaults import large_batch
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.holdout import fill_validation
@@ -45,6 +46,7 @@ LR = 0.015  # with small batches
 LOW_LR = 0.003  # the same for many columns or rows
 LARGE_BATCH_LR = 0.04  # at TABLE_BATCH
 FREQUENCY_SCALE = 0.3  # of the periodic embeddings on small tables
+EVENT_DECAY = 45.0  # the weight decay with events, times the square root of the rows
 GROWTH_ROWS = 1_000_000  # above this many training rows, the network and the number of updates follow the rows
 
 
@@ -80,6 +82,8 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
     wide = len(info.spec.features) > MANY_COLUMNS
     classes = get_task(info).count_classes(info)
     scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
+    # A history is so detailed that the network would memorize few rows by it.
+    decay = min(max(EVENT_DECAY / math.sqrt(rows), 0.1), 1.0) if list_event_encoders(info.preprocess) else 0.1
     preset = Hyperparameters(
         members=4 if rows < FEW_ROWS else 2,
         hidden=192 if classes > MANY_CLASSES else 128,
@@ -90,7 +94,7 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
         dropout=0.1 if classes else 0.0,
         # A fast output bias learns the class frequencies. Otherwise the hidden units do, and die on a rare class.
         rates={f"{NUMBERS}/w": 1.0 if wide else 2.0, f"{NUMBERS}/l": 10.0 if wide else 5.0, "member_dense_*/b": 10.0},
-        weight_decay=0.1 * scale,
+        weight_decay=decay * scale,
         beta2=0.95,
         max_epochs=30,
         patience_share=0.4,  # much of the gain comes late, when the learning rate has decayed

@@ -69,7 +69,7 @@ class EventsFeatureEncoder(Feature):
     A distance says how far an event is from its row: by its age, or in a matched field.
 
     Attributes:
-        scalings: Those of the stored ages, numbers and matches.
+        scalings: Those of all stored values besides the category codes.
         units: The typical size of each distance.
         vocabularies: The frequent codes of each category field. Their indices share one embedding table.
         mean_length: The mean number of events per training row, rounded.
@@ -171,9 +171,11 @@ def _split_fields(kind: Events, x: Array) -> tuple[list[Array], list[Array], lis
     columns = list(np.ascontiguousarray(x.T))
     first_match = len(kind.age_fields) + len(kind.numbers)
     first_code = first_match + len(kind.matches)
+    first_mark = first_code + len(kind.categories)
     matches = [
         (differences != 0).astype(x.dtype) if field in kind.categories else differences
         for (field, _), differences in zip(kind.matches, columns[first_match:], strict=False)
     ]
     ages = columns[:1] if kind.age_fields else []
-    return [np.abs(each) for each in (*ages, *matches)], [*columns[:first_match], *matches], columns[first_code:]
+    numbers = [*columns[:first_match], *matches, *columns[first_mark:]]
+    return [np.abs(each) for each in (*ages, *matches)], numbers, columns[first_code:first_mark]

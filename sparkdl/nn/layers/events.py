@@ -24,15 +24,16 @@ POSITION_RATES = (2.0, 0.0, -1.5, -4.0)
 AGE_RATES = (2.5, 1.0, -0.5)
 MATCH_RATE = 2.0
 SLOW_RATE = -5.0
-PRIOR = 0.01  # weight of a zero vector in each mean, to which the mean of only distant events shrinks
-FREQUENT_VALUES = 5  # the rank at which a category's embedding is halved
+RATE_GAIN = 4.0  # the logarithms must move further than other weights do
+PRIOR = 0.1  # weight of a zero vector in each mean, to which the mean of only distant events shrinks
+FREQUENT_VALUES = 3  # the rank at which a category's embedding is halved
 
 
 @dataclass(frozen=True)
 class EventPooling(Layer):
     """Embeds each event of an "events" column, and averages the embeddings of a history at several scales.
 
-    An event becomes `h = relu(z @ U + b + sum_c E[index_c])`. Its distances d from the row are its position from the
+    An event becomes `h = relu([z, 1] @ U + sum_c E[index_c])`. Its distances d from the row are its position from the
     end, its age, and its difference in each matched field. Head k gives it the weight `exp(-sum_j rate_jk * d_j)`, with
     learned positive rates. Each head outputs the weighted mean of h, and the logarithm of its total weight. The cost is
     proportional to the number of events.
@@ -84,7 +85,7 @@ class EventPooling(Layer):
                 raise InvalidValueError(f"EventPooling takes indices in 0..{size - 1}; got {index.max():g}.")
         dtype = p["U"].dtype
         E = p["E"] * self._scales.astype(dtype)
-        rates = np.exp(p["rates"] + self._initial_rates.astype(dtype))
+        rates = np.exp(RATE_GAIN * p["rates"] + self._initial_rates.astype(dtype))
         arguments = events.astype(dtype, copy=False), np.append(0, lengths.cumsum()), p["U"], E, rates
         sums, totals = pool_events(*arguments)
         y = np.concatenate([sums / (totals[..., None] + PRIOR), np.log1p(totals)[..., None]], axis=2)
@@ -96,7 +97,11 @@ class EventPooling(Layer):
         dsums = dy[..., :-1] / (totals[..., None] + PRIOR)
         dtotals = dy[..., -1] / (1 + totals) - np.einsum("nhd,nhd->nh", dsums, y[..., :-1])
         dU, dE, drates = pool_events_grad(*arguments, dsums, dtotals)
-        for name, grad in (("U", dU), ("E", dE * self._scales.astype(dE.dtype)), ("rates", drates * arguments[-1])):
+        for name, grad in (
+            ("U", dU),
+            ("E", dE * self._scales.astype(dE.dtype)),
+            ("rates", RATE_GAIN * drates * arguments[-1]),
+        ):
             add_gradient(get_accumulator(g, name), grad)
         return np.zeros((len(dy), 1), dy.dtype)
 

@@ -10,8 +10,13 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import nn
+from sparkdl._base.inputs import Input
 from sparkdl.data import Events
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
+
+pytestmark = pytest.mark.usefixtures("one_core")
 
 START = datetime(2024, 1, 1)
 SHOPS = ["north", "south", "east", "west"]
@@ -52,7 +57,7 @@ def get_kind(model, name="orders"):
 
 @pytest.fixture(scope="module")
 def model():
-    return fit(draw_rows(1500), spec=TIMED, epochs=12)
+    return fit(draw_rows(1500), {"name": "tabular", "bags": 2}, spec=TIMED, epochs=10)
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +128,27 @@ def test_fields_are_inferred_from_json_lines_with_several_histories(tmp_path):
     model = fit(str(tmp_path / "rows.jsonl"))
     assert get_kind(model, "clicks") == Events(numbers=("age",), categories=("page_id",), times=("ts",))
     assert get_kind(model, "transfers") == Events(numbers=("card.valid", "value"), categories=("from",), times=("day",))
+
+
+@pytest.mark.parametrize("strategy", [AllReduce(), ModelAveraging(), Gossip()], ids=lambda each: type(each).__name__)
+def test_peers_train_on_events_with_the_preprocessing_of_one_worker(strategy):
+    rows = draw_rows(120)
+    alone, shared = fit(rows, "mlp"), fit(rows, "mlp", strategy=strategy, workers=2)
+    assert shared.data.preprocess.to_json()["table"][2] == alone.data.preprocess.to_json()["table"][2]
+    assert np.isfinite(shared.predict(rows)).all()
+
+
+def test_a_network_for_lists_skips_the_padding_without_changing_its_outputs():
+    layers = nn.ListTokens(Input("items", (80,), 9), 4), nn.GRU(5, mask_value=0.0)
+    net = nn.Sequential(layers)
+    rng = np.random.default_rng(0)
+    x = rng.integers(1, 9, (4, 80)) * (np.arange(80) < np.array([[80], [3], [0], [5]]))
+    p = {"list_tokens_0": {"E": rng.normal(size=(9, 4))}, "gru_1": {"l0": {}}}
+    for name, spec in layers[1].declare_params((80, 4)).items():
+        p["gru_1"]["l0"][name.removeprefix("l0/")] = rng.normal(size=spec.shape)
+    y, (_, (_, *groups)) = net.forward(p, x, nn.Ctx())
+    assert [steps for _, steps, _ in groups] == [slice(0, 80), slice(0, 5)]
+    np.testing.assert_allclose(y, net.fused_layers.forward(p, x, nn.Ctx())[0], atol=1e-9)
 
 
 def test_chats_are_no_events():

@@ -1,7 +1,8 @@
 """The column kind of event histories: lists of structs, such as a customer's orders.
 
 A history is stored as a float32 matrix with one row per event, oldest first. Its columns are the ages in days, the
-numbers, the distances to the row's own values, and 24-bit hashes of the categories. NaN is a missing value.
+numbers, the differences from the row's own values, 24-bit hashes of the categories, and for each of those whether the
+event is the latest with its value. NaN is a missing value.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import ConfigError, InvalidValueError
 
-CODE_SHIFT = np.uint64(40)  # leaves the 24 bits of a hash that float32 holds exactly
+CODE_BITS = 24  # of a hash, which float32 holds exactly
 MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
 MIN_EVENTS = 20  # fewer may all lack a field by chance
@@ -104,7 +105,7 @@ class Events(VariableLengthKind):
     @property
     def stored_width(self) -> int:
         """The number of values that are stored per event."""
-        return len(self.fields) + len(self.matches)
+        return len(self.fields) + len(self.matches) + len(self.categories)
 
     @property
     def row_columns(self) -> tuple[str, ...]:
@@ -161,13 +162,14 @@ class Events(VariableLengthKind):
             # The column reports its own invalid values.
             own = reader(other, values.field(other), missing, InvalidRowCollector(len(values)))
             columns.append(read(key, reader) - own[row])
-        columns += [read(key, read_codes) for key in self.categories]
         kept = np.flatnonzero(~is_late)
         kept = _sort_events(kept, row, ages[0]) if ages else kept
         lengths = np.bincount(row[kept], minlength=len(values))
         problems.count_truncated(name, lengths, self.length, "last", "its length in data.columns")
         kept = kept[lengths.cumsum().repeat(lengths) - np.arange(len(kept)) <= self.length]
-        x = np.stack([column[kept].clip(-LARGEST, LARGEST) for column in columns], axis=1, dtype=np.float32)
+        numbers = [column[kept].clip(-LARGEST, LARGEST) for column in columns]
+        codes = [read(key, read_codes)[kept] for key in self.categories]
+        x = np.stack([*numbers, *codes, *(_mark_latest(each, row[kept]) for each in codes)], axis=1, dtype=np.float32)
         x[np.isnan(x)] = np.nan  # equal rows need equal bytes
         cells = split_histories(x, np.minimum(lengths, self.length))
         return Payloads(cells, cells)
@@ -221,7 +223,7 @@ def read_codes(name: str, values: pa.Array, missing: Markers, problems: InvalidR
     if column.source == "nothing":
         return np.full(len(values), np.nan)
     distinct, which = kind.read(column, values, missing, problems)
-    return np.append(hash_categories(distinct.cast(pa.string())) >> CODE_SHIFT, np.nan).take(which)
+    return np.append(hash_categories(distinct.cast(pa.string())) >> np.uint64(64 - CODE_BITS), np.nan).take(which)
 
 
 def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
@@ -242,6 +244,14 @@ def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
     times = np.nan_to_num(-ages[kept], nan=-np.inf)
     is_sorted = ((times[1:] >= times[:-1]) | (row[1:] != row[:-1])).all()
     return kept if is_sorted else kept[np.lexsort((times, row))]
+
+
+def _mark_latest(codes: Array, row: Array) -> Array:
+    """Mark the events (M,) whose value does not recur in their history. Sums of the marks count distinct values."""
+    keys = row << CODE_BITS | np.nan_to_num(codes).astype(np.int64)
+    is_latest = np.zeros(len(row), bool)
+    is_latest[::-1][np.unique(keys[::-1], return_index=True)[1]] = True
+    return is_latest
 
 
 def _are_names(value: object) -> bool:
