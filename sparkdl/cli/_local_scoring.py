@@ -19,7 +19,7 @@ import pyarrow as pa
 from sparkdl._base.counting import COUNTER, RowCounter, show_count, use_value
 from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inference.small_files import read_ahead
+from sparkdl.api.inference.small_files import find_row_limit, read_ahead
 from sparkdl.compiled.dispatch import iterate_with_numpy
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
@@ -42,7 +42,7 @@ def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, outp
     rows = sum(batch.num_rows for batch in files.batches()) if job and scorer.row_cost.is_expensive else 0
     progress = _open_progress(job, output, scorer) if job and rows >= MIN_ROWS else None
     if progress is None:
-        is_small, batches = read_ahead(scorer, files.batches())
+        is_small, batches = read_ahead(files.batches(), find_row_limit(scorer))
         results = _score_batches(scorer, batches)
         yield iterate_with_numpy(results) if is_small else results
         return

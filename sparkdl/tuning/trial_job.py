@@ -15,6 +15,7 @@ from sparkdl._base.security import Security, get_security, inherit_security
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
 from sparkdl.backends import Backend, Shards
+from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
@@ -84,6 +85,7 @@ class TrialJob:
         start: The initial weights.
         frozen: Glob patterns of parameters that are not trained.
         timeout_s: Time in seconds after which the trial fails.
+        is_small: Whether the trial uses NumPy, as a fit of its size does.
     """
 
     task: FitSpec
@@ -97,6 +99,7 @@ class TrialJob:
     start: StartingPoint = field(default_factory=lambda: StartingPoint({}))
     frozen: tuple[str, ...] = ()
     timeout_s: float = math.inf
+    is_small: bool = field(default=False, kw_only=True)
     _security: Security = field(default_factory=get_security, kw_only=True)  # the driver's
 
     @property
@@ -139,7 +142,8 @@ class TrialJob:
             *stoppers,
         ]
         writer = saved if self.resumable else None
-        model = train_on_shards(task, run, self.strategy, shards, backend, all_callbacks, writer)
+        with use_numpy_if(self.is_small):
+            model = train_on_shards(task, run, self.strategy, shards, backend, all_callbacks, writer)
         values = model.history[self.monitor]
         score, best = _find_best_epoch(values, self.monitor, self.mode)
         return TrialOutcome(

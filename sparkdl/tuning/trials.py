@@ -18,6 +18,7 @@ from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import LocalBackend, TaskSlots
+from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, SCHEMA, ModelConfig
 from sparkdl.config.sections import TuneConfig
@@ -30,6 +31,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
 from sparkdl.fitting.arguments.settings import UNNAMED
 from sparkdl.fitting.arguments.torch.splitting import separate_rows
+from sparkdl.fitting.plan.kernels import is_small_fit
 from sparkdl.fitting.plan.networks import drop_input_layer
 from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import StartingPoint
@@ -157,7 +159,7 @@ class TrialFactory:
         fit = plan.fit_spec, plan.callbacks, plan.strategy
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
-        return self._prepare_spec(request), job
+        return self._prepare_spec(request), replace(job, is_small=is_small_fit(plan))
 
     @cached_property
     def _limits(self) -> SizeLimits:
@@ -233,7 +235,7 @@ class TrialFactory:
         plan, dataset = self._plan(values)
         plan.log_departures()
         plan = replace(plan, callbacks=[*plan.callbacks, BestModel(self.monitored_metric, self.tune.mode)])
-        with Outcome(get_stop_request()) as outcome:
+        with Outcome(get_stop_request()) as outcome, use_numpy_if(is_small_fit(plan)):
             finish(model, plan.fit_spec, plan, dataset, outcome)
             if self.tune.ensemble == 1:
                 self._refit(values, plan, outcome)

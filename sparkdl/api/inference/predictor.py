@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -13,8 +14,8 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.inference.single_row import RowEncoder
-from sparkdl.api.inference.small_files import read_ahead
-from sparkdl.compiled.dispatch import iterate_with_numpy
+from sparkdl.api.inference.small_files import find_request_limit, find_row_limit, read_ahead
+from sparkdl.compiled.dispatch import iterate_with_numpy, use_numpy_if
 from sparkdl.nn.losses.graph import has_choices
 
 if TYPE_CHECKING:
@@ -52,17 +53,31 @@ class Predictor:
         if self._has_steps:
             rows = convert_prediction_input(x, scorer.data)
             return [scorer.predict(rows) if isinstance(rows, np.ndarray) else scorer.predict_steps(rows)]
-        encoded = None if isinstance(x, np.ndarray) else self.encoder.encode(x)
-        if encoded is None:
-            rows = convert_prediction_input(x, scorer.data)
-            is_small = False
-            if not isinstance(rows, np.ndarray) and isinstance(x, str | os.PathLike) and os.path.exists(x):
-                is_small, rows = read_ahead(scorer, rows)
-            chunks = scorer.apply_to_chunks(scorer.predict_decoded, rows)
-            return iterate_with_numpy(chunks) if is_small else chunks
-        step = scorer.max_rows_per_chunk
-        return (scorer.predict_decoded(encoded[start : start + step]) for start in range(0, len(encoded), step))
+        is_small, chunks = self._plan_chunks(x)
+        return iterate_with_numpy(chunks) if is_small else chunks
+
+    def _plan_chunks(self, x: Features) -> tuple[bool, Iterator[Array]]:
+        """Return whether x is too small to repay compiling, and its lazy predictions. One row keeps its low latency."""
+        scorer = self._scorer
+        if not isinstance(x, np.ndarray):
+            with use_numpy_if(self._request_limit > 0):
+                encoded = self.encoder.encode(x)
+            if encoded is not None:
+                step = scorer.max_rows_per_chunk
+                parts = (encoded[start : start + step] for start in range(0, len(encoded), step))
+                return 1 < len(encoded) < self._request_limit, map(scorer.predict_decoded, parts)
+        rows = convert_prediction_input(x, scorer.data)
+        if isinstance(rows, np.ndarray):
+            is_small = rows.ndim > 0 and 1 < len(rows) < self._request_limit
+        else:
+            is_file = isinstance(x, str | os.PathLike) and os.path.exists(x)
+            is_small, rows = read_ahead(rows, find_row_limit(scorer) if is_file else self._request_limit)
+        return is_small, scorer.apply_to_chunks(scorer.predict_decoded, rows)
+
+    @cached_property
+    def _request_limit(self) -> float:
+        return find_request_limit(self._scorer)
 
     def _log_unseen(self, x: Array) -> None:
         masks = self._scorer.find_unseen_categories(x)
-        log_unseen_categories({name: np.count_nonzero(mask) for name, mask in masks.items()}, len(x))
+        log_unseen_categories({name: int(mask.sum()) for name, mask in masks.items()}, len(x))

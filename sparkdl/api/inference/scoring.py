@@ -77,6 +77,10 @@ class FeatureAttributionMethod(Protocol):
     def features(self) -> Mapping[str, slice]:
         """Mapping from each feature's name to the slice of the network input that holds that feature."""
 
+    @property
+    def ranks(self) -> Array:
+        """Position of each feature in each permutation. A row costs about one pass of the network per element."""
+
     def explain(self, scorer: Scorer, x: Array) -> Array:
         """Compute feature attributions for N preprocessed rows with F features.
 

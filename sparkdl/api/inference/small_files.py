@@ -1,4 +1,4 @@
-"""Deciding whether scoring a file is too little work to repay compiling. Rows in memory may be one request of many."""
+"""Deciding whether scoring some rows is too little work to repay compiling."""
 
 from __future__ import annotations
 
@@ -9,28 +9,36 @@ import pyarrow as pa
 
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.nn.small_jobs import count_small_rows
+from sparkdl.nn.table_scoring import MIN_ROWS, TableScorer
 
 MAX_ROWS = 5000  # which are read ahead
 TEXT_FACTOR = 8  # texts may be much longer than `RowCost` assumes
 
 
-def find_row_limit(scorer: Scorer) -> float:
-    """Return the number of rows that the largest small job has."""
+def find_row_limit(scorer: Scorer, passes: int = 1) -> float:
+    """Return the number of rows from which a job is large, if it runs the network `passes` times for each row."""
     model = scorer.model
     encoders = scorer.data.encoders.values()
     if model.precision != "float32" or any(encoder.precision != "float32" for encoder in encoders):
         return 0
     cost = scorer.row_cost
     weights = [model.layout.constants, *(encoder.weights for encoder in encoders)]
-    return min(MAX_ROWS, count_small_rows(cost.operations * (TEXT_FACTOR if cost.text_chars else 1), weights))
+    if (explainer := scorer.outputs.explainer) is not None:
+        passes += explainer.ranks.size
+    return min(MAX_ROWS, count_small_rows(passes * cost.operations * (TEXT_FACTOR if cost.text_chars else 1), weights))
 
 
-def read_ahead(scorer: Scorer, batches: Iterable[pa.RecordBatch]) -> tuple[bool, Iterator[pa.RecordBatch]]:
-    """Read until a job is known to be small or large. Return whether it is small, and all of its batches."""
-    spare_rows = find_row_limit(scorer)
+def find_request_limit(scorer: Scorer) -> float:
+    """Return that limit for rows in memory. They may be one request of many, so NumPy must be nearly as fast."""
+    return min(MIN_ROWS, find_row_limit(scorer)) if TableScorer.match(scorer.model.net) else 0
+
+
+def read_ahead(batches: Iterable[pa.RecordBatch], limit: float) -> tuple[bool, Iterator[pa.RecordBatch]]:
+    """Return whether the batches have fewer rows than `limit`, and all batches. No more are read to find that out."""
+    spare_rows = limit
     batches = iter(batches)
     ahead = []
-    while spare_rows >= 1 and (batch := next(batches, None)) is not None:
+    while spare_rows > 0 and (batch := next(batches, None)) is not None:
         ahead.append(batch)
         spare_rows -= batch.num_rows
-    return spare_rows >= 1, itertools.chain((ahead.pop(0) for _ in range(len(ahead))), batches)
+    return spare_rows > 0, itertools.chain((ahead.pop(0) for _ in range(len(ahead))), batches)

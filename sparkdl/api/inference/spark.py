@@ -46,6 +46,7 @@ from sparkdl.data.spark.scoring_tasks import estimate_rows, plan_input, split_pl
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
+from sparkdl.nn.table_scoring import TableScorer
 from sparkdl.nn.transforms.quantize import count_quantizable_madds
 from sparkdl.ops.int8 import Int8Matrix, has_int8_kernel
 from sparkdl.spark.jobs import require_running_session
@@ -132,7 +133,9 @@ def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple
     if not (log.isEnabledFor(logging.INFO) and has_int8_kernel("float32")):
         return
     madds = sum(net.estimate_cost(shape).madds for net, shape in networks)
-    share = sum(itertools.starmap(count_quantizable_madds, networks)) / max(madds, 1)
+    # The table model's own scorer is faster than int8.
+    quantizable = sum(count_quantizable_madds(net, shape) for net, shape in networks if not TableScorer.match(net))
+    share = quantizable / max(madds, 1)
     gain = 1 / (1 - share + share * INT8_INSTRUCTIONS)
     hint = (
         f"The layers with {share:.0%} of this model's multiply-adds can run in int8. By their instruction counts, that "

@@ -2,6 +2,8 @@
 
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -9,13 +11,15 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import nn, tuning
 from sparkdl.__main__ import main
 from sparkdl.api.inference import small_files
+from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.compiled import dispatch, kernel_status
 from sparkdl.compiled.kernels import Kernel
 from sparkdl.fitting.plan import kernels
 from sparkdl.nn.small_jobs import scale_limit
+from sparkdl.nn.table_scoring import MIN_ROWS
 
 X = np.random.default_rng(0).standard_normal((64, 4), np.float32)
 ROWS = pa.table({"x": list(X), "y": (X[:, 0] > 0).astype(int)})
@@ -35,6 +39,37 @@ def calls(monkeypatch):
 def fit(**options):
     net = nn.Sequential([nn.Dense(8), nn.ReLU(), nn.Dense(2)])
     return sparkdl.fit(ROWS, net, sparkdl.DataSpec(("x",), "y"), **{"epochs": 2, "workers": 1, **options})
+
+
+@pytest.fixture(scope="module")
+def table_model():
+    with dispatch.use_compiled_kernels(False):
+        return sparkdl.fit(make_table(200), label="y", epochs=1)
+
+
+def make_table(rows):
+    x = np.random.default_rng(0).standard_normal((3, rows))
+    return pa.table({"a": x[0], "b": x[1], "c": np.where(x[2] > 0, "up", "down"), "y": x[0] > 0})
+
+
+@dataclass(frozen=True)
+class Witness(nn.Layer):
+    """Leaves a file that says whether a Spark task has had the kernels."""
+
+    folder: str
+
+    def out_shape(self, in_shape):
+        return in_shape
+
+    def forward(self, p, x, ctx):
+        from pyspark import TaskContext
+
+        if TaskContext.get():
+            Path(self.folder, dispatch.describe_kernel_backend().split()[0]).touch()
+        return x, None
+
+    def backward(self, p, cache, dy, g, ctx):
+        return dy
 
 
 @pytest.mark.parametrize("strategy", ["allreduce", "tree_aggregate"])
@@ -104,3 +139,48 @@ def test_int8_weights_are_never_scored_with_numpy():
     model = sparkdl.fit(ROWS, nn.Sequential([nn.Dense(256), nn.Dense(256), nn.Dense(2)]), label="y", epochs=1)
     assert small_files.find_row_limit(model.scorer) > len(X)
     assert not small_files.find_row_limit(model.quantized().scorer)
+
+
+@pytest.mark.parametrize("convert", [pa.Table.to_pylist, pa.Table.to_pandas, pa.table])
+def test_a_few_hundred_rows_of_a_table_are_scored_with_numpy(calls, table_model, convert):
+    rows = make_table(MIN_ROWS)
+    small = table_model.predict(convert(rows[:-1]))
+    assert not calls
+    np.testing.assert_allclose(table_model.predict(convert(rows))[:-1], small, atol=1e-5)
+    assert calls
+
+
+def test_attributions_count_toward_the_size_of_a_job(table_model, monkeypatch):
+    monkeypatch.setattr(small_files, "MAX_ROWS", np.inf)
+    scorer = table_model.scorer
+    outputs = replace(scorer.outputs, explainer=Explainer.create(scorer))
+    assert 0 < small_files.find_row_limit(replace(scorer, outputs=outputs)) < small_files.find_row_limit(scorer)
+
+
+def test_a_small_search_uses_numpy_like_a_fit_of_its_settings(calls, monkeypatch):
+    def search():
+        net = [nn.Dense(8), nn.ReLU(), nn.Dense(2)]
+        spec = sparkdl.DataSpec(("x",), "y", valid_fraction=0.3)
+        tuning.search(ROWS, net, spec, {"optimizer.lr": [0.01, 0.1]}, sampler="grid", training={"epochs": 2})
+
+    search()
+    assert not calls
+    monkeypatch.setattr(kernels, "SMALL_FIT_S", 1e-6)
+    search()
+    assert calls
+
+
+def test_spark_tasks_use_numpy_only_in_a_small_job(calls, spark, tmp_path, monkeypatch):
+    monkeypatch.setitem(spark.sparkContext.environment, "SPARKDL_COMPILED", "auto")
+    pq.write_table(ROWS, tmp_path / "rows.parquet")
+    (seen := tmp_path / "seen").mkdir()
+    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
+    net = [nn.Dense(2), Witness(str(seen))]
+    model = sparkdl.fit(df, net, sparkdl.DataSpec(("x",), "y"), epochs=1, workers=2, strategy="tree_aggregate")
+    (seen / "NumPy").unlink()
+    small = model.transform(df).select("prediction").collect()
+    assert [path.name for path in seen.iterdir()] == ["NumPy"]
+    assert not calls
+    monkeypatch.setattr(small_files, "MAX_ROWS", 1)
+    assert model.transform(df).select("prediction").collect() == small
+    assert (seen / "compiled").exists()

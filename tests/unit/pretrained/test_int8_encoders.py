@@ -94,6 +94,15 @@ def test_a_small_file_of_texts_gets_no_suggestion(spark, tmp_path, caplog, monke
     assert ("Many" in caplog.text) == has_int8_kernel("float32")
 
 
+def test_the_table_model_gets_no_suggestion(spark, caplog, monkeypatch):
+    monkeypatch.setattr("sparkdl.api.inference.spark._int8_hints", set())
+    rows = pd.DataFrame({"a": np.sin(np.arange(200)), "kind": ["up", "down"] * 100, "y": np.arange(200) % 3})
+    model = sparkdl.fit(rows, label="y", epochs=1).model
+    with caplog.at_level(logging.INFO, "sparkdl"):
+        suggest_int8(spark.range(10**10), ["id"], [(model.net, model.in_shape)], "Quantize")
+    assert "Quantize" not in caplog.text
+
+
 def test_spark_scores_in_int8_and_a_long_job_suggests_it_once(spark, folder, caplog, monkeypatch):
     monkeypatch.setattr("sparkdl.api.inference.spark._int8_hints", set())
     model = fit(folder, "frozen")
