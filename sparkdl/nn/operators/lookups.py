@@ -45,7 +45,8 @@ class Lookup(NamedTuple):
 class LookupTracer:
     """Runs the rearranging steps on codes, `position + FORMULA_STEP * formula`, in place of the input values.
 
-    `formulas` numbers each distinct sequence of arithmetic, starting at 1.
+    `formulas` numbers each distinct sequence of arithmetic, starting at 1. `casts` has the integer types to which a
+    value was converted since its last arithmetic, because their truncation is part of the next formula.
     """
 
     constants: dict[str, Any]
@@ -55,6 +56,7 @@ class LookupTracer:
     numbers: set[int] = field(default_factory=set)
     padding_tested: set[int] = field(default_factory=set)
     formulas: dict[tuple[Any, ...], int] = field(default_factory=dict)
+    casts: dict[str, frozenset[str]] = field(default_factory=dict)
 
     def trace(self, steps: Sequence[Step], results: Sequence[str]) -> None:
         """Record how the steps use the input columns and the tables."""
@@ -105,22 +107,24 @@ class LookupTracer:
             return not self.tables.keys() & {*first, *rest}
         if not first or not self.codes.keys() >= set(first) or not self.constants.keys() >= set(rest):
             return False
+        casts = frozenset[str]().union(*(self.casts.get(name, ()) for name in first))
         if step.operator in REARRANGING or (step.operator == "to" and step.args[1] in ("int64", "int32")):
+            self.casts[step.name] = casts | {step.args[1]} if step.operator == "to" else casts
             self.codes[step.name] = self.codes[first[0]] if step.operator == "to" else self._evaluate(step)
             return True
         if step.operator in ARITHMETIC:
-            self.codes[step.name] = self._extend_formulas(step, self.codes[first[0]])
+            self.codes[step.name] = self._extend_formulas(step, self.codes[first[0]], casts)
             return True
         if step.operator in PADDING_TESTS and step.args[1] == 0 and (self.codes[first[0]] < FORMULA_STEP).all():
             self.padding_tested.update(self.codes[first[0]].reshape(-1).tolist())
             return True
         return False
 
-    def _extend_formulas(self, step: Step, codes: Array) -> Array:
+    def _extend_formulas(self, step: Step, codes: Array, casts: frozenset[str]) -> Array:
         """Return the codes of an arithmetic step's result. Raise ValueError if the step repeats elements."""
         args = (self.constants[arg[1:]] if any(iter_references(arg)) else arg for arg in step.args[1:])
         columns = [np.broadcast_to(each, codes.shape).reshape(-1).tolist() for each in (codes // FORMULA_STEP, *args)]
-        keys = ((step.operator, *key) for key in zip(*columns, strict=True))
+        keys = ((step.operator, casts, *key) for key in zip(*columns, strict=True))
         numbers = [self.formulas.setdefault(key, len(self.formulas) + 1) for key in keys]
         return codes % FORMULA_STEP + FORMULA_STEP * np.array(numbers, np.int64).reshape(codes.shape)
 

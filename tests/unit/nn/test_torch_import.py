@@ -182,6 +182,8 @@ def test_an_empty_batch_takes_part_in_synchronized_batch_normalization():
         (lambda m, x: m.table(x[:, 0] % 7 + 5) * m.table(x[:, 1:].clamp(2, 5).int()).sum(1), True),
         (lambda m, x: m.table((x % 11)[:, 1:]).sum(1) * (x % 11)[:, :1], True),
         (lambda m, x: m.table(x % 50).sum(1) + m.table(x % 51).sum(1), False),
+        (lambda m, x: m.table((x / 2).long() * 2).sum(1) + m.table((x / 2).long() * 2).sum(1), True),
+        (lambda m, x: m.table((x / 2).long().flip(1) * 2).sum(1) + m.table((x / 2 * 2).long()).sum(1), False),
         (lambda m, x: (m.table(x % 50) * (x != 0)[..., None]).sum(1), False),
         (lambda m, x: m.table((x[:, 0] + x[:, 1]) % 50), False),
         (lambda m, x: m.table(x[:, :1] + m.offsets).sum(1), False),
