@@ -257,6 +257,9 @@ class _LoadedHistoryModel(LoadedModel):
 
     _skips_invalid = False
 
+    def explain(self, query: Query) -> list[dict[str, Any] | None]:
+        raise DataError("A forecaster or a recommender has no explanations. Remove params.explain.")
+
     def predict_for_log(self, query: Query) -> tuple[Any, Any]:
         self._check_params(query.params)
         source = cast(HistoryTask[Any], self.task).source

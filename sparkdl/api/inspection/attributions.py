@@ -182,7 +182,8 @@ class Explainer:
         """Explain raw rows, and keep them for the tables and charts."""
         kept = rows if isinstance(rows, np.ndarray) else list(rows)
         result = scorer.apply_to_preprocessed_rows(partial(self.explain, scorer), kept)
-        return Attributions(tuple(self.features), result[:, :-1], result[:, -1], ExplainedRows(scorer, self, kept))
+        explained = ExplainedRows(scorer, kept, self.features, self.reference, self.output)
+        return Attributions(tuple(self.features), result[:, :-1], result[:, -1], explained)
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
         """Estimate the Shapley values of N preprocessed rows with F features.

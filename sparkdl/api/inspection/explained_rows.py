@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -19,9 +20,6 @@ from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder, list_event_encoders
 from sparkdl.data.tabular.kept_events import select_events, store_events
 
-if TYPE_CHECKING:
-    from sparkdl.api.inspection.attributions import Explainer
-
 MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.
 MAX_LISTED_EVENTS = 5
 MIN_EVENT_SHARE = 0.01  # of the largest effect in the history
@@ -32,8 +30,11 @@ class ExplainedRows:
     """The input of `TrainedModel.explain`. Rows are described on demand, because their events cost predictions."""
 
     scorer: Scorer
-    explainer: Explainer
     rows: Array | list[pa.RecordBatch]
+    # As in `Explainer`.
+    features: Mapping[str, slice]
+    reference: Mapping[str, Any]
+    output: int | None
 
     def describe(self, index: int, attributions: Array, baseline: float) -> dict[str, Any]:
         """Describe a valid row. See `Attributions.describe`."""
@@ -41,20 +42,23 @@ class ExplainedRows:
         row = self._select_row(index)
         x = scorer.apply_to_preprocessed_rows(np.asarray, row if isinstance(row, np.ndarray) else [row])
         y = scorer.predict_preprocessed(x).ravel()
-        output = int(y.argmax()) if self.explainer.output is None else self.explainer.output
+        output = int(y.argmax()) if self.output is None else self.output
         features = {
-            name: {"name": name, "value": value, "typical": self.explainer.reference[name], "effect": float(effect)}
-            for name, value, effect in zip(self.explainer.features, self._read_values(row), attributions, strict=True)
+            name: {"name": name, "value": value, "typical": self.reference[name], "effect": float(effect)}
+            for name, value, effect in zip(self.features, self._read_values(row), attributions, strict=True)
         }
         for encoder in list_event_encoders(scorer.data.preprocess):
             features[encoder.column.name] |= self._describe_events(encoder, row, x, output)
         target = scorer.output_labels[-len(y) :][output]
         is_named = scorer.predicts_probabilities or isinstance(target, str) or len(y) > 1
         labels = scorer.data.spec.label_columns
+        # Among several labels of different kinds, an output is named after its label, or after its label and class.
+        tasks = scorer.data.spec.label_tasks
+        is_class = bool(tasks) and tasks.get(str(target)) != "regression"
         return {
-            "label": target if target in labels else ", ".join(labels) or "score",
+            "label": target if is_class or target in labels else ", ".join(labels) or "score",
             "target": target if is_named else None,
-            "is_probability": scorer.predicts_probabilities,
+            "is_probability": scorer.predicts_probabilities or is_class,
             "prediction": float(baseline + attributions.sum()),
             "baseline": float(baseline),
             "features": sorted(features.values(), key=lambda feature: -abs(feature["effect"])),
@@ -73,10 +77,10 @@ class ExplainedRows:
         info = self.scorer.data
         if isinstance(row, np.ndarray):
             values = row.ravel().tolist()
-            return values if len(values) == len(self.explainer.features) else [values]  # one vector column
+            return values if len(values) == len(self.features) else [values]  # one vector column
         if isinstance(info.preprocess, TableEncoder):
             table = expand_vectors(row, info.scoring_spec, InvalidRowCollector(1))
-            return [table.column(name)[0].as_py() for name in self.explainer.features]
+            return [table.column(name)[0].as_py() for name in self.features]
         storage = info.match_training_column_types(resolve_column_storage(info.scoring_spec, row.schema))
         return list(features_to_array(row, storage)[0].ravel().tolist())
 
@@ -90,7 +94,7 @@ class ExplainedRows:
         events = select_events(kind, name, row, missing)
         count = len(events.row)
         result: dict[str, Any] = {"value": count, "typical": encoder.mean_length, "events": []}
-        result["compared_with"] = len(self.explainer.reference[name] or ())
+        result["compared_with"] = len(self.reference[name] or ())
         if not count:
             return result
         removed = np.r_[-1, np.arange(count)[-MAX_REMOVED_EVENTS:]]  # the first copy keeps all events
@@ -99,7 +103,7 @@ class ExplainedRows:
         starts = np.searchsorted(copy, np.arange(len(removed) + 1))
         copies = row.select(kind.row_columns or [name]).take(np.zeros(len(removed), int))
         x = x.repeat(len(removed), axis=0)
-        x[:, self.explainer.features[name]] = encoder.encode(store_events(kind, name, fields, starts, copies, missing))
+        x[:, self.features[name]] = encoder.encode(store_events(kind, name, fields, starts, copies, missing))
         y = self.scorer.predict_preprocessed(x).reshape(len(x), -1)[:, output].astype(np.float64)
         sizes = np.abs(y[0] - y)
         for i in np.argsort(-sizes, kind="stable")[:MAX_LISTED_EVENTS]:

@@ -81,12 +81,15 @@ def plot_explanation(sections: list[Section]) -> Figure:
 
 
 def _format_outcome(row: Mapping[str, Any]) -> str:
-    subject = row["label"] if row["target"] in (None, row["label"]) else f"{row['label']} = {row['target']}"
+    subject = row["label"]
+    if row["target"] not in (None, subject):
+        subject += f" = {row['target']}" if row["is_probability"] else f" ({row['target']})"
     spell = "{:.1%}".format if row["is_probability"] else _format_value
     verb = "has a probability of" if row["is_probability"] else "is predicted as"
     # The terms of an anomaly score have no baseline.
     has_baseline = row["baseline"] or row["is_probability"]
-    against = f", against {spell(row['baseline'])} with typical values" if has_baseline else ""
+    events = " and no events" * any(each.get("compared_with") == 0 for each in row["features"])
+    against = f", against {spell(row['baseline'])} with typical values{events}" if has_baseline else ""
     return f"{subject} {verb} {spell(row['prediction'])}{against}."
 
 
@@ -111,9 +114,9 @@ def _format_value(value: Any) -> str:
     if value is None or value != value:
         return "missing"
     if isinstance(value, float):
-        return f"{value:,.0f}" if 1e4 <= abs(value) < 1e15 else f"{value:.4g}"
+        return f"{round(value, 2):,.15g}" if abs(value) >= 100 else f"{value:.4g}"
     if isinstance(value, datetime):
-        return value.isoformat(" ", "minutes")
+        return value.isoformat(" ", "minutes").removesuffix(" 00:00")
     text = reprlib.repr(value) if isinstance(value, list | dict | bytes) else str(value)
     text = text if len(text) <= MAX_CELL_CHARS else text[: MAX_CELL_CHARS - 1] + "…"
     return "".join(character if character.isprintable() else " " for character in text)
