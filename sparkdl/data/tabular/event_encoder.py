@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import pyarrow as pa
@@ -14,14 +14,23 @@ from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, State, TableColumn
 from sparkdl.data.tabular.vocabulary import Vocabulary
 
-if TYPE_CHECKING:
-    from sparkdl.data.tabular.kinds.events import Events
-
 MAX_VALUES = 1000  # of a field that get an embedding
 MIN_COUNT = 20  # sampled events of such a value
 SCALING_EVENTS = 2000
 MARGIN = 1.0  # in standard deviations, by which a number may exceed the training range
 MAX_DISTANCE = 1000.0  # in typical distances
+
+
+class EventFields(Protocol):
+    """The attributes of `Events` that describe a stored event."""
+
+    length: int
+    stored_width: int
+    fields: tuple[str, ...]
+    age_fields: tuple[str, ...]
+    numbers: tuple[str, ...]
+    categories: tuple[str, ...]
+    matches: tuple[tuple[str, str], ...]
 
 
 class Scaling(NamedTuple):
@@ -83,7 +92,7 @@ class EventsFeatureEncoder(Feature):
     @classmethod
     def fit(cls, column: TableColumn, stats: ColumnStats) -> EventsFeatureEncoder:
         """Fit the encoder on a sample of stored events."""
-        kind = cast("Events", column.kind)
+        kind = cast(EventFields, column.kind)
         distances, numbers, codes = _split_fields(kind, stats.sample.reshape(-1, kind.stored_width))
         vocabularies = []
         for values in codes:
@@ -157,8 +166,8 @@ class EventsFeatureEncoder(Feature):
         raise NotImplementedError('the kind "events" has no ONNX equivalent. Serve the model through MLflow.')
 
     @property
-    def _kind(self) -> Events:
-        return cast("Events", self.column.kind)
+    def _kind(self) -> EventFields:
+        return cast(EventFields, self.column.kind)
 
 
 def list_event_encoders(preprocess: Any) -> list[EventsFeatureEncoder]:
@@ -166,7 +175,7 @@ def list_event_encoders(preprocess: Any) -> list[EventsFeatureEncoder]:
     return [each for each in getattr(preprocess, "features", ()) if isinstance(each, EventsFeatureEncoder)]
 
 
-def _split_fields(kind: Events, x: Array) -> tuple[list[Array], list[Array], list[Array]]:
+def _split_fields(kind: EventFields, x: Array) -> tuple[list[Array], list[Array], list[Array]]:
     """Return the distances, the numbers and the category codes (M,) of stored events x (M, stored_width)."""
     columns = list(np.ascontiguousarray(x.T))
     first_match = len(kind.age_fields) + len(kind.numbers)

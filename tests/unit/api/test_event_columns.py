@@ -97,6 +97,12 @@ def test_an_event_that_is_not_before_the_row_is_left_out_with_a_warning(model, r
     assert "not known to precede the row's time" in caplog.text
 
 
+def test_a_zone_on_only_one_side_is_reported(model, row, caplog):
+    with caplog.at_level(logging.WARNING):
+        model.predict({**row, "now": pd.Timestamp(row["now"], tz="Asia/Tokyo")})
+    assert "The other is read as UTC" in caplog.text
+
+
 def test_a_long_history_keeps_its_latest_events(row):
     model = fit(draw_rows(100), spec={"columns": {"orders": Events(length=3)}})
     whole, latest, first = (model.predict({**row, "orders": row["orders"][at]}) for at in np.s_[:, -3:, :3])
@@ -112,6 +118,7 @@ def test_attached_ages_order_the_events_and_absolute_times_add_no_trend(row):
         return {"orders": orders, "y": row["y"]}
 
     model = fit(list(map(attach, draw_rows(100))))
+    assert model.predict({"orders": []}).shape == model.predict({"orders": attach(row)["orders"]}).shape == (1, 2)
     assert (get_kind(model).age, get_kind(model).times) == ("age", ("at",))
     np.testing.assert_allclose(model.predict(attach(row, timedelta(days=4000))), model.predict(attach(row)), atol=1e-5)
 

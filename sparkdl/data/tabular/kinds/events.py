@@ -47,7 +47,8 @@ class Events(VariableLengthKind):
     """A history of events: a list of structs whose fields are numbers, Booleans, categories or times.
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
-    With neither, the lists must be oldest first. If no field is listed, `fit` infers the fields and the matches.
+    With neither, the lists must be oldest first. Times without a zone count as UTC. If no field is listed, `fit` infers
+    the fields and the matches.
 
     Args:
         time: A time column among the features, at which the row is predicted. Events that are not known to be earlier
@@ -143,6 +144,9 @@ class Events(VariableLengthKind):
 
         ages = [read(key, read_days) for key in self.times]
         now = read_days(self.time, values.field(self.time), missing, problems) if self.time else None
+        if self.time and self.times and _mixes_zones(values.field(self.time), events.get(self.times[0])):
+            notice = f"only one of {self.time!r} and the events in {name!r} has a time zone. The other is read as UTC."
+            problems.truncated[notice] += len(values)
         if now is None and ages:
             now = np.full(len(values), np.nan)
             np.fmax.at(now, row, ages[0])
@@ -236,6 +240,12 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
     kind = Time(zone="UTC")
     times = kind.read(kind.resolve_column(name, values.type), values, missing, problems)
     return np.where(times == NO_TIME, np.nan, times / DAY)
+
+
+def _mixes_zones(*columns: pa.Array | None) -> bool:
+    """Return whether some of the dates and timestamps have a time zone, and others have none."""
+    types = [each.type for each in columns if each is not None and pa.types.is_temporal(each.type)]
+    return len({getattr(each, "tz", None) is None for each in types}) > 1
 
 
 def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
