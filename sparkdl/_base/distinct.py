@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
 
@@ -14,7 +15,9 @@ def find_distinct_rows(x: Array) -> tuple[Array, Array]:
     """Return a position of each bitwise distinct row of x (N, width), and the index (N,) of each row among those."""
     buffers = [None, pa.py_buffer(np.ascontiguousarray(x))]
     size = x.shape[1] * x.itemsize
-    rows = pa.Array.from_buffers(pa.int64() if size == 8 else pa.binary(size), len(x), buffers).dictionary_encode()
+    rows = pa.Array.from_buffers(pa.int64() if size == 8 else pa.binary(size), len(x), buffers)
+    # Arrow's default pool would keep tens of megabytes.
+    rows = pc.dictionary_encode(rows, memory_pool=pa.system_memory_pool())
     index = rows.indices.to_numpy()
     positions = np.empty(len(rows.dictionary), np.intp)
     positions[index] = np.arange(len(x))
