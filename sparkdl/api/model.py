@@ -346,12 +346,14 @@ class TrainedModel:
             >>> model.with_threshold(([[-1.0], [1.0]], [1, 0]), recall=1.0).predict_labels([[-1.0]]).tolist()
             [1]
         """
-        from sparkdl.api.inspection.thresholds import create_threshold, set_threshold
+        from sparkdl.api.inspection.thresholds import create_threshold
 
-        if source is None and all(each is None for each in (precision, recall, costs, positive)):
-            return set_threshold(self, None)
-        threshold = create_threshold(self, source, positive, precision=precision, recall=recall, costs=costs)
-        return set_threshold(self, threshold)
+        threshold = None
+        if any(each is not None for each in (source, precision, recall, costs, positive)):
+            scorer = Scorer(self.model, self.params, self.data)
+            goals = {"precision": precision, "recall": recall, "costs": costs}
+            threshold = create_threshold(scorer, self.evaluate, source, positive, **goals)
+        return replace(self, data=replace(self.data, threshold=threshold))
 
     @binds_columns
     def transform(
@@ -659,6 +661,8 @@ class TrainedModel:
             ConfigError: If the network is not a pretrained model, or the path exists and may not be replaced.
         """
         EXPORTERS["transformers"](self.scorer, path, overwrite, adapter_only)
+        if self.threshold is not None:
+            inform(log, "transformers stores no threshold. Compare the scores with %s yourself", self.threshold)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.
@@ -908,13 +912,15 @@ class TrainedModel:
         if evaluation is not None:
             outcome["evaluation"] = stringify_non_finite(evaluation)
             data = None
+        scorer = Scorer(self.model, self.params, self.data)
         if can_analyze_errors(self.data.spec, data):
             data = open_source(data).data
             try:
-                outcome["performance"] = stringify_non_finite(describe_performance(self, data))
+                outcome["performance"] = stringify_non_finite(
+                    describe_performance(scorer, self.evaluate, self.metrics, data)
+                )
             except SparkdlError as e:  # the sample may still have rows to show
                 inform(log, "the report has no metrics of its rows: %s", e)
-        scorer = Scorer(self.model, self.params, self.data)
         return build_report(scorer, self.history, self.record, data, outcome=outcome, key=key)
 
     def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:

@@ -50,6 +50,11 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
                 f"Ensemble members must have the same features, preprocessing, classes and loss type; model {i} "
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
+    if any(model.data.threshold != first.data.threshold for model in models):
+        raise ConfigError(
+            f"Ensemble members must have the same threshold; got {[model.threshold for model in models]}. Remove them "
+            "by with_threshold(None), and choose one for the ensemble."
+        )
     nets, shape = _align_member_output_shapes([model.model for model in models], first.scorer.bound_task, losses[0])
     data, conversions = _move_default_scalings([model.data for model in models])
     branches = [

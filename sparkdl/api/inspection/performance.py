@@ -2,44 +2,41 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import DECISION_METRICS, add_missing_metrics
-from sparkdl.api.inspection.thresholds import count_flagged, guess_positive, set_threshold
-from sparkdl.data.threshold import DecisionThreshold
-from sparkdl.train.metrics import AUC, ConfusionMatrix
-from sparkdl.train.metrics._histogram import ScoreHistogram, get_bin_edges
-
-if TYPE_CHECKING:
-    from sparkdl.api.model import TrainedModel
+from sparkdl.api.inspection.thresholds import Evaluate, count_flagged, guess_positive
+from sparkdl.train.metrics import AUC, ConfusionMatrix, Metric
+from sparkdl.train.metrics.histogram import ScoreHistogram, get_bin_edges
 
 PERCENTS = np.arange(1, 101)
 
 
-def describe_performance(model: TrainedModel, data: Any) -> dict[str, Any]:
+def describe_performance(scorer: Scorer, evaluate: Evaluate, metrics: tuple[Metric, ...], data: Any) -> dict[str, Any]:
     """Evaluate in one pass. Return the scalar "metrics", and for a yes-or-no decision its counts and curves."""
-    positive = _find_positive(model)
+    positive = _find_positive(scorer)
     if positive is None:
-        return {"metrics": _select_scalars(model.evaluate(data))}
-    threshold = model.data.threshold
-    is_binary = len(model.scorer.classes) == 2
-    metrics = add_missing_metrics(model.metrics, *((*DECISION_METRICS, AUC()) if is_binary else ()))
-    if threshold is None and positive == 0:  # decides as the model does, but names the class of precision and recall
-        model = set_threshold(model, DecisionThreshold(0.5, 0))
+        return {"metrics": _select_scalars(evaluate(data))}
+    threshold = scorer.data.threshold
+    if len(scorer.classes) == 2:
+        metrics = add_missing_metrics(metrics, AUC())
+    if threshold is not None or positive == 1:  # otherwise they would score the other class
+        metrics = add_missing_metrics(metrics, *DECISION_METRICS)
     histogram = ScoreHistogram(positive)
-    results = model.evaluate(data, metrics=(*add_missing_metrics(metrics, ConfusionMatrix()), histogram))
+    results = evaluate(data, metrics=(*add_missing_metrics(metrics, ConfusionMatrix()), histogram))
     performance: dict[str, Any] = {"metrics": _select_scalars(results)}
     if histogram.name not in results or not results[histogram.name][1].any():
         return performance
     confusion = np.array(results[ConfusionMatrix.name])
     decision = {
-        "label": str(model.scorer.classes[positive]),
+        "label": str(scorer.classes[positive]),
         "threshold": 0.5 if threshold is None else threshold.value,
         "rows": confusion.sum(),
-        "is_weighted": model.data.spec.weight is not None,
+        "is_weighted": scorer.data.spec.weight is not None,
         "positives": confusion[positive].sum(),
         "flagged": confusion[:, positive].sum(),
         "hits": confusion[positive, positive],
@@ -47,12 +44,12 @@ def describe_performance(model: TrainedModel, data: Any) -> dict[str, Any]:
     return performance | {"decision": decision | _trace_curves(results[histogram.name], decision["threshold"])}
 
 
-def _find_positive(model: TrainedModel) -> int | None:
-    if not model.bound_task.takes_threshold(model.model, model.data) or not model.scorer.classes:
+def _find_positive(scorer: Scorer) -> int | None:
+    if not scorer.bound_task.takes_threshold(scorer.model, scorer.data) or not scorer.classes:
         return None
-    if model.data.threshold is not None:
-        return model.data.threshold.positive
-    return guess_positive(model) if len(model.scorer.classes) == 2 else None
+    if scorer.data.threshold is not None:
+        return scorer.data.threshold.positive
+    return guess_positive(scorer) if len(scorer.classes) == 2 else None
 
 
 def _select_scalars(results: dict[str, Any]) -> dict[str, float]:

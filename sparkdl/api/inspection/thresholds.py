@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from numbers import Real
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.threshold import DecisionThreshold
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.train.metrics._histogram import BINS, ScoreHistogram, get_bin_edges
-
-if TYPE_CHECKING:
-    from sparkdl.api.model import TrainedModel
+from sparkdl.train.metrics.histogram import BINS, ScoreHistogram, get_bin_edges
 
 log = logging.getLogger(__name__)
 
@@ -25,16 +24,15 @@ AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
 FEW_HITS = 10  # true positives, below which a precision is mostly luck
 ROUNDING = 1e-12  # of sums of weights, so that 9 rows of 10 reach a goal of 0.9
 
-
-def set_threshold(model: TrainedModel, threshold: DecisionThreshold | None) -> TrainedModel:
-    """Return a copy of the model with this threshold."""
-    return replace(model, data=replace(model.data, threshold=threshold))
+Evaluate = Callable[..., dict[str, Any]]  # the method of a `TrainedModel`
 
 
-def create_threshold(model: TrainedModel, source: Any, positive: Label | None, **goals: Any) -> DecisionThreshold:
+def create_threshold(
+    scorer: Scorer, evaluate: Evaluate, source: Any, positive: Label | None, **goals: Any
+) -> DecisionThreshold:
     """Check the arguments of `TrainedModel.with_threshold`, and choose the value if they give a goal."""
-    if not model.bound_task.takes_threshold(model.model, model.data):
-        prediction = model.bound_task.describe_prediction(model.model.loss, model.data)
+    if not scorer.bound_task.takes_threshold(scorer.model, scorer.data):
+        prediction = scorer.bound_task.describe_prediction(scorer.model.loss, scorer.data)
         raise ConfigError(
             "A threshold needs an anomaly detector, or a built-in classifier that decides one label or its tags by "
             f"their probabilities; this model {prediction}. Apply your own rule to the result of predict."
@@ -46,12 +44,12 @@ def create_threshold(model: TrainedModel, source: Any, positive: Label | None, *
             f"{type(source).__name__} with {' and '.join(goals) or 'no goal'}. Write with_threshold(0.3) or "
             "with_threshold(rows, precision=0.9)."
         )
-    index = _find_positive(model, positive)
-    has_probabilities = model.scorer.predicts_probabilities
+    index = _find_positive(scorer, positive)
+    has_probabilities = scorer.predicts_probabilities
     if goals and not has_probabilities:
         raise ConfigError("An anomaly detector's threshold must be a score; got a goal. Pass a value of predict.")
     if goals:
-        return choose_threshold(model, source, DecisionThreshold(math.nan, index, **goals))
+        return choose_threshold(evaluate, source, DecisionThreshold(math.nan, index, **goals))
     if isinstance(source, bool) or not (0 <= source <= 1 if has_probabilities else math.isfinite(source)):
         raise ConfigError(f"The threshold must be {'in [0, 1]' if has_probabilities else 'finite'}; got {source}.")
     return DecisionThreshold(float(source), index)
@@ -70,21 +68,21 @@ def _check_goal(name: str, value: Any) -> Any:
     return tuple(map(float, value))
 
 
-def guess_positive(model: TrainedModel) -> int:
-    """Return the index of the second of two classes, or of the first if it is a name and clearly the one to find."""
-    second = model.scorer.classes[1]
-    counts = model.data.class_counts or (0, 0)
-    return 0 if isinstance(second, str) and second.lower() not in AFFIRMATIVE and counts[0] <= counts[1] else 1
+def guess_positive(scorer: Scorer) -> int:
+    """Return the index of the second of two classes, unless that is a name such as "ok" and more frequent."""
+    second = scorer.classes[1]
+    counts = scorer.data.class_counts or (0, 0)
+    return 0 if isinstance(second, str) and second.lower() not in AFFIRMATIVE and counts[0] < counts[1] else 1
 
 
-def _find_positive(model: TrainedModel, label: Label | None) -> int | None:
-    classes = model.scorer.classes
+def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
+    classes = scorer.classes
     if label is not None:
         if label not in classes:
             known = ", ".join(map(repr, classes[:10])) or "it has none, so omit positive"
             raise ConfigError(f"positive must be one of the model's classes ({known}); got {label!r}.")
         return classes.index(label)
-    if classes and not (len(classes) == 2 and guess_positive(model) == 1):
+    if classes and not (len(classes) == 2 and guess_positive(scorer) == 1):
         raise ConfigError(
             f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
             f"it, as in positive={classes[0]!r}."
@@ -92,14 +90,14 @@ def _find_positive(model: TrainedModel, label: Label | None) -> int | None:
     return 1 if classes else None
 
 
-def choose_threshold(model: TrainedModel, data: Any, goal: DecisionThreshold, min_rows: int = 1) -> DecisionThreshold:
+def choose_threshold(evaluate: Evaluate, data: Any, goal: DecisionThreshold, min_rows: int = 1) -> DecisionThreshold:
     """Return `goal` with the value that meets it on the data, which must have `min_rows` positive rows.
 
     One pass reduces the rows to a histogram. The value is the edge of a bin, so its counts are exact, and rows with
     equal probabilities stay together.
     """
     metric = ScoreHistogram(1 if goal.positive is None else goal.positive)
-    counts = model.evaluate(data, metrics=[metric]).get(metric.name, np.zeros((3, BINS)))
+    counts = evaluate(data, metrics=[metric]).get(metric.name, np.zeros((3, BINS)))
     if counts[2].sum() < min_rows or not counts[0].any():
         raise DataError(
             f"A threshold is chosen on negative rows and at least {min_rows} positive ones; got "

@@ -70,7 +70,7 @@ function mistakesList(mistakes) {
   const names = Object.keys(mistakes[0].row);
   return h("div", { class: "scroll tall" }, h("table", { class: "rows" },
     h("thead", {}, h("tr", {}, fields(mistakes[0]).map(([name]) => h("th", { scope: "col" }, name)), names.map((name) => h("th", { scope: "col" }, name)))),
-    h("tbody", {}, mistakes.map((one) => h("tr", {}, fields(one).map(([, value]) => h("td", {}, h("b", {}, value))), names.map((name) => h("td", {}, one.row[name])))))));
+    h("tbody", {}, mistakes.map((one) => h("tr", {}, fields(one).map(([, value], i) => h("td", { class: i < one.key?.length && "key" }, h("b", {}, value))), names.map((name) => h("td", {}, one.row[name])))))));
 }
 
 /** Rows of [metric, value, the baseline's value]. */
@@ -121,7 +121,7 @@ const formatPercent = (share) => (isNumber(share) ? `${Number((100 * share).toPr
 
 /** What acting on the model's decisions would do, in words. */
 function describeDecision({ label, threshold, rows, is_weighted, positives, flagged, hits, lift }) {
-  const all = is_weighted ? "the rows, by weight," : `the ${formatNumber(rows)} rows`;
+  const all = is_weighted ? "the rows, by weight," : `the ${rows.toLocaleString("en")} rows`;
   const found = flagged
     ? `flags ${formatPercent(flagged / rows)} of the rows. It is right about ${formatPercent(hits / flagged)} of those (precision), and finds ${formatPercent(hits / positives)} of all “${label}” rows (recall)`
     : "flags no row";
@@ -145,7 +145,7 @@ function performancePanel() {
       const { metrics, decision } = performance;
       const figure = ([name, value]) => h("div", {}, h("dt", {}, title(name)), h("dd", {}, formatNumber(value)));
       const lossLast = Object.entries(metrics).sort(([a], [b]) => (a === "loss") - (b === "loss"));
-      root.replaceChildren(h("h2", {}, "Results on the test rows"), h("dl", {}, lossLast.map(figure)));
+      root.replaceChildren(h("h2", {}, "Results on the evaluated rows"), h("dl", {}, lossLast.map(figure)));
       if (!decision) return;
       root.append(...describeDecision(decision).map((text) => h("p", {}, text)), h("div", { class: "charts" }, liftChart.root, thresholdChart.root));
       const percents = decision.lift.map((_, i) => i + 1);

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sparkdl.api.inspection.thresholds import choose_threshold, create_threshold, set_threshold
+from sparkdl.api.inspection.thresholds import choose_threshold
 from sparkdl.api.model import TrainedModel
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.promotion.gate import PromotionVerdict
@@ -27,16 +27,18 @@ class ThresholdHeir:
             return model
         label = None if old.positive is None else self.production.scorer.classes[old.positive]
         try:
-            kept = replace(old, positive=create_threshold(model, old.value, label).positive)
+            new = model.with_threshold(old.value, positive=label).data.threshold
         except ConfigError:
             self.reasons.append("the production version's threshold does not apply to its predictions")
             return model
+        assert new is not None
+        kept = replace(old, positive=new.positive)
         try:
-            chosen = choose_threshold(model, holdout, kept, MIN_POSITIVE_ROWS) if kept.has_goal else kept
+            chosen = choose_threshold(model.evaluate, holdout, kept, MIN_POSITIVE_ROWS) if kept.has_goal else kept
         except DataError as e:
             self.warnings.append(f"the threshold stays at {old.value:.4g}, and may miss its goal. {e}")
             chosen = kept
-        return set_threshold(model, chosen)
+        return replace(model, data=replace(model.data, threshold=chosen))
 
     def amend(self, verdict: PromotionVerdict) -> PromotionVerdict:
         """Add the findings of `apply` to the candidate's verdict."""

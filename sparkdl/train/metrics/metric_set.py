@@ -31,7 +31,6 @@ from sparkdl.nn.losses.multitask import list_heads
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import unwrap_loss
-from sparkdl.train.metrics._histogram import ScoreHistogram
 from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics._per_label import bind_to_labels
 from sparkdl.train.metrics._perplexity import Perplexity
@@ -53,6 +52,7 @@ from sparkdl.train.metrics.classification import (
 )
 from sparkdl.train.metrics.entities import EntityF1
 from sparkdl.train.metrics.function import FunctionMetric
+from sparkdl.train.metrics.histogram import ScoreHistogram
 from sparkdl.train.metrics.regression import (
     R2,
     Coverage,

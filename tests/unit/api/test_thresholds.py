@@ -13,6 +13,7 @@ import sparkdl
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.run.threshold import ThresholdHeir
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
+from sparkdl.tuning import ensemble
 from tests.support.browser import opened
 
 QUICK = {"workers": 1, "epochs": 8, "training": {"dashboard": False}}
@@ -92,6 +93,13 @@ def test_metric_functions_get_the_decisions(models):
     assert model.evaluate(TEST, metrics=[f1_score])["f1_score"] == pytest.approx(expected)
 
 
+def test_an_ensemble_keeps_only_a_common_threshold(models):
+    model = models["y"].with_threshold(0.2)
+    assert ensemble([model, model]).threshold == 0.2
+    with pytest.raises(ConfigError, match="same threshold"):
+        ensemble([model, models["y"]])
+
+
 def test_tags_share_a_threshold(models):
     model = models["tags"].with_threshold(TEST, recall=0.98)
     pairs = zip(model.predict_labels(TEST), TEST.tags, strict=True)
@@ -164,7 +172,7 @@ def test_the_report_leads_with_the_decisions_on_its_rows(models, tmp_path):
 def test_the_report_shows_any_key(models, tmp_path):
     report = models["name"].report(TEST.assign(id=[uuid.UUID(int=i) for i in range(len(TEST))]))
     page = opened(report.html, tmp_path).partition("<main>")[2]
-    assert page.index("Results on the test rows") < page.index("Lift") < page.index("00000000-0000")
+    assert page.index("Results on the evaluated rows") < page.index("Lift") < page.index("00000000-0000")
     assert "all “fraud” rows (recall)" in page
 
 
