@@ -24,24 +24,28 @@ WINDOW_QUERIES = 64  # that attend together; each also scores the keys that only
 
 @dispatch_to("sparkdl.ops.fast.attention")
 def attention(
-    q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array, *, for_backward: bool = True
-) -> Array:
+    q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array, *, for_backward: bool = True,
+    bias: Array | None = None,
+) -> Array:  # fmt: skip
     """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d).
 
     Return the attention probabilities (N, h, T, S) of the T queries over the S keys. Without `for_backward`, the
-    result may be empty.
+    result may be empty. `bias` is broadcast and added to the scaled scores. The size d of v and `out` may be another.
     """
     P = allocate_aligned((*q.shape[:3], k.shape[2]), q.dtype)
-    d = q.shape[3]
+    scale = 1 / math.sqrt(q.shape[3])
     future = np.triu(np.ones(P.shape[2:], bool), 1) if causal else None
     for rows in iter_batch_slices(P, BLOCK_ELEMENTS):
         S = P[rows]
         np.matmul(q[rows], k[rows].transpose(0, 1, 3, 2), out=S)
+        if bias is not None:  # a mask of the smallest float would overflow if it were scaled instead
+            S *= scale
+            S += np.broadcast_to(bias, P.shape)[rows]
         if keep is not None:
             np.copyto(S, -np.inf, where=~keep[rows, None, None])
         if future is not None:
             np.copyto(S, -np.inf, where=future)
-        softmax_in_place(S, 1 / math.sqrt(d))
+        softmax_in_place(S, scale if bias is None else 1.0)
         np.matmul(S, v[rows], out=out[rows])
     return P
 

@@ -183,11 +183,17 @@ def _scaled_dot_product_attention(
         key, value = (np.repeat(x, query.shape[-3] // x.shape[-3], -3) for x in (key, value))
     if scale is not None and not math.isclose(scale, query.shape[-1] ** -0.5, rel_tol=1e-12):
         query = query * (scale * math.sqrt(query.shape[-1]))
-    if not dropout_p and query.ndim == 4 and key.shape == value.shape and key.shape[:2] == query.shape[:2]:
+    # The kernel of the gradient needs values as wide as the keys, and does not differentiate a bias.
+    axes = 4 if _is_traced(query, key, value) else 3
+    is_stack = query.ndim == key.ndim == value.ndim == 4
+    if not dropout_p and is_stack and key.shape[:axes] == value.shape[:axes] and key.shape[:2] == query.shape[:2]:
         if attn_mask is None:
             return _attend(query, key, value, None, is_causal)
         if (masks := _split_mask(attn_mask, (*query.shape[:3], key.shape[2]))) is not None:
             return _attend(query, key, value, masks[0], is_causal or masks[1])
+        if not _is_traced(attn_mask) and not is_causal:
+            bias = np.where(attn_mask, 0, -np.inf) if attn_mask.dtype == bool else attn_mask
+            return _attend(query, key, value, None, False, bias)
     scores = _matmul(query, key.swapaxes(-1, -2))
     factor = query.shape[-1] ** -0.5
     if is_causal:
@@ -200,24 +206,47 @@ def _scaled_dot_product_attention(
     return _matmul(registry.OPERATORS["dropout"](_softmax_scores(scores, factor), dropout_p, True, run=run), value)
 
 
+@registry.register()
+def _attend_by_products(q: Any, keys: Any, v: Any, scale: Any, bias: Any, dim: int, *, run: registry.Run) -> Any:
+    """Compute `softmax(q @ keys * scale + bias, dim) @ v`."""
+    is_usual = q.ndim == keys.ndim == v.ndim == 4 and dim % 4 == 3 and isinstance(scale, float)
+    is_usual = is_usual and all(x.dtype == run.dtype and x.size and x.shape[:2] == q.shape[:2] for x in (q, keys, v))
+    if is_usual and bias is not None:
+        shape = (*q.shape[:3], keys.shape[3])
+        is_usual = type(bias) is np.ndarray and bias.dtype == run.dtype and bias.ndim > 0
+        is_usual = is_usual and np.broadcast_shapes(bias.shape, shape) == shape
+        # For a fully masked query, softmax gives NaN where attention gives zeros.
+        is_usual = is_usual and (bias.min() > -np.inf or bias.max(-1).min() > -np.inf)
+    if is_usual:
+        return _scaled_dot_product_attention(q, keys.swapaxes(2, 3), v, bias, 0.0, False, scale, False, run=run)
+    scores = _matmul(q, keys)
+    scores = scores if isinstance(scale, float) and scale == 1 else scores * scale
+    return _matmul(registry.OPERATORS["softmax"](scores if bias is None else scores + bias, dim, run=run), v)
+
+
+def _is_traced(*arrays: Any) -> bool:
+    return any(stop_gradient(x) is not x for x in arrays)
+
+
 def _split_mask(mask: Any, shape: Sequence[int]) -> tuple[Array, bool] | None:
     """Return which keys (N, S) are visible and whether later ones are hidden too, or None for any other mask."""
     if not isinstance(mask, np.ndarray) or not all(shape):
         return None
-    if mask.dtype != bool and not ((mask == 0) | np.isneginf(mask)).all():
+    if mask.dtype != bool and not ((mask == 0) | (mask == -np.inf)).all():
         return None
     visible = mask if mask.dtype == bool else mask == 0
-    keep = np.broadcast_to(visible, shape)[:, :1, -1:]  # the last query sees the most
-    if (visible == keep).all():
-        return keep[:, 0, 0], False
-    return (keep[:, 0, 0], True) if (visible == keep & np.tri(shape[2], shape[3], dtype=np.bool_)).all() else None
+    keep = np.broadcast_to(visible, shape)[:, 0, -1]  # the last query sees the most
+    last = keep[: len(visible) if visible.ndim == 4 else 1, None, None]
+    if (visible == last).all():
+        return keep, False
+    return (keep, True) if (visible == last & np.tri(shape[2], shape[3], dtype=np.bool_)).all() else None
 
 
-def _attend(query: Any, key: Any, value: Any, keep: Array | None, is_causal: bool) -> Any:
+def _attend(query: Any, key: Any, value: Any, keep: Array | None, is_causal: bool, bias: Array | None = None) -> Any:
     """Run the fused kernel. Each result has the memory order of its input, so that merging the heads needs no copy."""
     q, k, v = (_make_rows_contiguous(stop_gradient(x)) for x in (query, key, value))
-    y = np.empty_like(q)
-    P = attention(q, k, v, keep, is_causal, y)
+    y = np.empty_like(q, shape=(*q.shape[:3], v.shape[3]))
+    P = attention(q, k, v, keep, is_causal, y, for_backward=_is_traced(query, key, value), bias=bias)
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
         grads = [np.empty_like(x) for x in (q, k, v)]

@@ -25,11 +25,20 @@ class Slot:
 
 
 X, Y, W, DIM, AXIS, HALF, EPS = map(Slot, ("x", "y", "w", "dim", "axis", "half", "eps"))
+SCALE, BIAS, RATE = map(Slot, ("scale", "bias", "rate"))
 END = (1 << 63) - 1  # of a slice
 _CUBIC = ("add", X, ("mul", ("pow", X, 3), 0.044715), 1)
 _TANH = ("add", ("tanh", ("mul", _CUBIC, math.sqrt(2 / math.pi))), 1, 1)
 _RECIPROCAL_RMS = ("rsqrt", ("add", ("mean", ("pow", X, 2), [-1], True), EPS, 1))
 _TURNED = ("cat", [("neg", ("slice", X, 3, HALF, END, 1)), ("slice", X, 3, 0, HALF, 1)], -1)
+# Attention that is written out as products, with or without a scale, a bias and a dropout that does nothing.
+_ATTENTION_RULES = [
+    (("matmul", weights, W), ("attend_by_products", X, Y, W, scale, bias, DIM))
+    for scaled, scale in ((("matmul", X, Y), 1.0), (("mul", ("matmul", X, Y), SCALE), SCALE))
+    for scores, bias in ((scaled, None), (("add", scaled, BIAS, 1), BIAS))
+    for softmax in [("softmax", scores, DIM)]
+    for weights in (softmax, ("dropout", softmax, RATE, False), ("dropout", softmax, 0, True))
+]
 
 # Each pattern, with the operator and the arguments that replace it.
 RULES: tuple[tuple[Any, tuple[Any, ...]], ...] = (
@@ -39,6 +48,7 @@ RULES: tuple[tuple[Any, tuple[Any, ...]], ...] = (
     (("mul", ("silu", X), Y), ("gate_by_silu", X, Y)),
     (("mul", Y, ("silu", X)), ("gate_by_silu", X, Y)),
     (("gather", ("log_softmax", X, DIM), AXIS, Y), ("gather_log_softmax", X, DIM, AXIS, Y)),
+    *_ATTENTION_RULES,
 )
 VIEWS = ("slice", "select", "permute", "transpose")  # they copy nothing, whatever the memory order
 # The operators that batch normalization can apply, and their names among the `FUSED_ACTIVATIONS`.

@@ -52,25 +52,32 @@ MAX_CAUSAL_BLOCKS = 8  # more would repeat the packing of keys and values too of
 
 
 def attention(
-    q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array, *, for_backward: bool = True
-) -> Any:
+    q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array, *, for_backward: bool = True,
+    bias: Array | None = None,
+) -> Any:  # fmt: skip
     """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d)."""
-    if not _are_heads_supported((q, out), (k, v)):
+    if not (_are_heads_supported((q,), (k,)) and _are_heads_supported((out,), (v,))):
+        return NotImplemented
+    if (q.shape[:3], k.shape[:3]) != (out.shape[:3], v.shape[:3]):
         return NotImplemented
     n, heads, keys, d = k.shape
     transposed = allocate_aligned((n * for_backward, heads, keys, q.shape[2]), q.dtype)
     visible = np.ones((n, keys), np.uint8)
     if keep is not None:
         visible[...] = keep
-    scores, zeros = _prepare_scratch(q, k)
+    scores, zeros = _prepare_scratch(q, v)
     # The last key that each query may attend to.
     limits = np.arange(scores.shape[1], dtype=q.dtype) + np.float32(0 if causal else np.inf)
     attend = get_entry_point(_compute_attention, q.dtype)
     scratch = scores, zeros, get_matmul_workspace(q.dtype)
-    blocking = _choose_block_size(q, k, causal), _uses_blocked_product(q, k)
-    if d <= MAX_NARROW_HEAD and not uses_bfloat16(q.dtype):
+    blocking = _choose_block_size(q, k, causal), _uses_blocked_product(q, k) or _uses_blocked_product(q, v)
+    if max(d, v.shape[3]) <= MAX_NARROW_HEAD and not uses_bfloat16(q.dtype):
         blocking = MAX_UNBLOCKED, False
-    attend(q, k, v, visible, limits, *blocking, 1 / math.sqrt(d), transposed, out, *scratch)
+    addends = q[:0]
+    if bias is not None:
+        matrices = np.broadcast_to(bias, (*bias.shape[:-2], q.shape[2], keys)).swapaxes(-1, -2)
+        addends = np.broadcast_to(np.ascontiguousarray(matrices, q.dtype), (n, *transposed.shape[1:]))
+    attend(q, k, v, addends, visible, limits, *blocking, 1 / math.sqrt(d), transposed, out, *scratch)
     return transposed.swapaxes(2, 3)
 
 
@@ -83,7 +90,7 @@ def attention_grad(
         return NotImplemented
     transposed = np.ascontiguousarray(P.swapaxes(2, 3), q.dtype)
     backpropagate = get_entry_point(_compute_attention_grad, q.dtype)
-    scratch = *_prepare_scratch(q, k), get_matmul_workspace(q.dtype)
+    scratch = *_prepare_scratch(q, v), get_matmul_workspace(q.dtype)
     blocking = _choose_block_size(q, k, causal), _uses_blocked_product(q, k)
     return backpropagate(q, k, v, transposed, dy, *blocking, 1 / math.sqrt(d), dq, dk, dv, *scratch)
 
@@ -103,13 +110,13 @@ def _choose_block_size(q: Array, k: Array, causal: bool) -> int:
     return MAX_UNBLOCKED * math.ceil(tokens / (MAX_UNBLOCKED * MAX_CAUSAL_BLOCKS))
 
 
-def _prepare_scratch(q: Array, k: Array) -> tuple[Array, Array]:
+def _prepare_scratch(q: Array, v: Array) -> tuple[Array, Array]:
     """Return memory for one head's scores (keys, padded queries), and a row of zeros that serves as the bias."""
     vectors = -(-q.shape[2] // LANES)
     width = LANES * (vectors if vectors <= 4 else vectors | 1)  # an odd stride avoids cache conflicts
-    scores = get_scratch_buffer("attention", (k.shape[2], width), q.dtype)
+    scores = get_scratch_buffer("attention", (v.shape[2], width), q.dtype)
     scores[:, q.shape[2] :] = 0
-    return scores, np.zeros(max(width, q.shape[3]), q.dtype)
+    return scores, np.zeros(max(width, v.shape[3]), q.dtype)
 
 
 def _are_heads_supported(per_query: tuple[Array, ...], per_key: tuple[Array, ...]) -> bool:
@@ -183,12 +190,16 @@ def _mix_rows(
 
 @float32_kernel
 def _compute_attention(
-    q: Strided4, k: Strided4, v: Strided4, visible: Byte2, limits: Real1, block: int, blocked: int, scale: Real,
-    P: Real4, out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
+    q: Strided4, k: Strided4, v: Strided4, bias: Strided4, visible: Byte2, limits: Real1, block: int, blocked: int,
+    scale: Real, P: Real4, out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
-    """Write the attention's result to `out`, and its transposed probabilities to P unless that is empty."""
+    """Write the attention's result to `out`, and its transposed probabilities to P. The bias is transposed too.
+
+    Both P and `bias` may be empty.
+    """
     _, heads, keys, queries = P.shape
-    n, d = len(q), q.shape[3]
+    n, d, dv = len(q), q.shape[3], v.shape[3]
+    remaining_scale = np.float32(1) if len(bias) else scale
     S = (get_pointer(scores), scores.shape[1] if blocked else min(scores.shape[1], block + LANES))
     no_bias = get_pointer(zeros)
     work = get_pointer(workspace)
@@ -215,7 +226,12 @@ def _compute_attention(
                     line, turn = divmod(t // LANES, 3)
                     source = (key, value, query)[turn]
                     upcoming = (p + t, queries) if len(P) else (source[0] + (d + line * LANES), source[1])
-                    factor = _exponentiate_columns((columns, S[1]), seen, mask, limit, scale, upcoming)
+                    addends = _locate_head(bias, s, h)
+                    for j in range(seen if len(bias) else 0):
+                        addend = load_vector(addends[0] + (j * addends[1] + t), queries - t)
+                        score = multiply_add(load_vector(columns + j * S[1]), fill_vector(P, scale), addend)
+                        store_vector(columns + j * S[1], score)
+                    factor = _exponentiate_columns((columns, S[1]), seen, mask, limit, remaining_scale, upcoming)
                     for j in range(seen):
                         probabilities = load_vector(columns + j * S[1]) * factor
                         store_vector(columns + j * S[1], probabilities)
@@ -225,9 +241,9 @@ def _compute_attention(
                     for t in range(first, first + count, LANES):
                         store_vector(p + (j * queries + t), fill_vector(P, 0), queries - t)
                 if blocked or seen <= MAX_UNBLOCKED:
-                    _mix_rows((S[0], 1, S[1]), value, _skip_rows(y, first), count, seen, d, blocked, no_bias, work)
+                    _mix_rows((S[0], 1, S[1]), value, _skip_rows(y, first), count, seen, dv, blocked, no_bias, work)
                 else:
-                    _mix_transposed(S, value, _skip_rows(y, first), count, seen, d, no_bias, work)
+                    _mix_transposed(S, value, _skip_rows(y, first), count, seen, dv, no_bias, work)
 
 
 @inline

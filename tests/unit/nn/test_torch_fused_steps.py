@@ -16,6 +16,7 @@ from torch.nn import functional as F  # noqa: E402
 from sparkdl import nn  # noqa: E402
 from sparkdl.compiled import use_compiled_kernels  # noqa: E402
 from sparkdl.nn.operators.patterns import replace_patterns  # noqa: E402
+from sparkdl.ops.attention import attention  # noqa: E402
 from tests.support.torch_parity import assert_matches_torch  # noqa: E402
 
 
@@ -88,7 +89,19 @@ def update_slices(x, w):
     return y * y
 
 
+def multiply_heads(x, bias=None, dim=-1):
+    """Attention with 70 queries, and values that are wider than the keys."""
+    scores = x[..., :8] @ x[..., 8:16].transpose(2, 3) * 0.3
+    scores = scores if bias is None else scores + bias
+    return F.dropout(scores.softmax(dim), 0.5, False) @ x[..., 5:]
+
+
+RAMP = torch.arange(70.0).outer(torch.arange(70.0) + 3).sin()
 FUSED = {
+    "attend_by_products": (Function(lambda x: (x @ x.cos().transpose(2, 3)).softmax(-1) @ x), (2, 5, 8)),
+    "attend_by_products with a fixed bias": (Function(lambda x: multiply_heads(x, RAMP)), (2, 70, 24)),
+    "attend_by_products with a trained bias": (Function(multiply_heads, (2, 1, 70)), (2, 70, 24)),
+    "attend_by_products along the queries": (Function(lambda x: multiply_heads(x, dim=2)), (2, 70, 24)),
     "put_into_view": (Function(update_slices, (5,)), (2, 3, 5)),
     "gelu": (Function(gelu), (7,)),
     "gelu_into": (Function(lambda x, w: F.gelu(F.conv2d(x, w)) + x, (4, 4, 1, 1)), (4, 3, 2)),
@@ -121,6 +134,7 @@ OTHERS = {
     "padded and causal attention": (Function(attend), (2, 6, 8)),
     "padded attention": (Function(lambda x: attend(x, False)), (2, 6, 8)),
     "windowed attention": (Function(lambda x: attend(x, window=2)), (2, 6, 8)),
+    "biased attention": (Function(lambda x: F.scaled_dot_product_attention(x, x.cos(), x, RAMP)), (2, 70, 8)),
     "summed bags": (Function(lambda x, table: bag(x, table, "sum"), (5, 3)), (4,)),
     "averaged bags": (Function(lambda x, table: bag(x, table, "mean"), (5, 3)), (2,)),
     "distinct indices": (Function(lambda x: x[:, :, torch.tensor([0, 1, -1]), torch.tensor([2, 0, 1])]), (16, 3, 3)),
@@ -172,6 +186,17 @@ def test_only_exact_patterns_are_replaced_and_a_pass_matches_pytorch_without_gar
         assert tape() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize(("keys", "d", "dv"), [(9, 16, 32), (70, 16, 32), (70, 16, 80), (21, 72, 8)])
+@pytest.mark.parametrize("leading", [(), (3, 67), (2, 1, 1)])
+@pytest.mark.parametrize("lowest", [-np.inf, np.finfo(np.float32).min])
+def test_attention_adds_a_broadcast_bias(keys, d, dv, leading, lowest):
+    q, k, v, bias = map(torch.randn, [(2, 3, 67, d), (2, 3, keys, d), (2, 3, keys, dv), (*leading, keys)])
+    bias[..., ::3] = float(lowest)
+    y = np.empty((2, 3, 67, dv), np.float32)
+    attention(q.numpy(), k.numpy(), v.numpy(), None, False, y, for_backward=False, bias=bias.numpy())
+    np.testing.assert_allclose(y, (q @ k.transpose(2, 3) / d**0.5 + bias).softmax(-1) @ v, atol=1e-4)
 
 
 @pytest.mark.parametrize(
