@@ -485,6 +485,7 @@ LAYERS = [
     LayerCase("embedding-padding", nn.Embedding(5, 3, padding_idx=2), (2, 3), _indices, discrete=True),
     LayerCase("embedding_bag", nn.EmbeddingBag(5, 3, init=nn.RandomNormal(1.0)), (1,), _indices, discrete=True),
     LayerCase("event_pooling", nn.EventPooling(2, (5,), dim=3), (1,), _indices, discrete=True),
+    LayerCase("event_pooling-ages", nn.EventPooling(1, has_age=True, matches=1, dim=2), (1,), _indices, discrete=True),
     LayerCase("embedding-leading", nn.Embedding(5, 3, padding_idx=2, leading_only=True), (4,), _indices, discrete=True),
     LayerCase("embedding-one", nn.Embedding(5, 3, init=nn.Ones()), (1,), _indices, discrete=True),
     LayerCase("feature_tokens", nn.FeatureTokens(_COLUMNS, 3), _TABLE, _rows, discrete=True),
