@@ -107,7 +107,7 @@ def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedMode
         return replace(model, data=replace(old, detected={}))
     kinds = dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
     spec = replace(old.spec, features=tuple(features), columns=kinds)
-    info = _describe_columns(spec, old.target_shape, old.labels)
+    info = replace(_describe_columns(spec, old.target_shape, old.labels), threshold=old.threshold)
     keeps_network = model.model.constants or not old.encoders[old.spec.features[0]].head
     if keeps_network and len(features) == len(old.spec.features):
         return replace(model, data=info)

@@ -104,6 +104,11 @@ def test_every_use_finds_the_column(classifier, named):
         )
 
 
+def test_a_threshold_applies_to_the_column_that_is_found(classifier):
+    for label in classifier.classes:
+        assert {*classifier.with_threshold(0.0, positive=label).predict_labels(ROWS)} == {label}
+
+
 def test_a_row_without_input_is_not_evaluated(named):
     rows = pd.concat([ROWS, ROWS.assign(review=None)])
     assert named.evaluate(rows) == named.evaluate(ROWS)
