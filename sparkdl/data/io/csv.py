@@ -36,6 +36,7 @@ MIN_ROWS_BELOW_UNITS = 2  # fewer do not show that a column is numeric
 MIN_COMPLETE_LINES = 0.8  # share of the lines in quoted fields above which they count as rows
 HEAD_FIELDS = 5000  # format detection reads fewer rows of wide files
 MIN_SECOND_HEADER_NAMES = 3  # fewer words among numbers may be invalid values
+MIN_QUOTE_DISTANCE = 500  # bytes between lines with quotes, below which validating all lines is faster
 UNIT = re.compile(
     r"(?i)[(\[].+[)\]]|[%°$€£].?|[^\W\d]{1,4}/\w{1,4}\S{0,3}|[kcmµnd]?(g|m|l|s|wh?|v|pa|hz|j|b)[23²³]?|h|min|deg\w*|"
     r"years?|months?|days?|hours?|minutes|seconds|lbs?|ft|mph|rpm|ppm|psi|m?bar|kcal|pcs|percent|eur|usd|gbp|chf"
@@ -183,6 +184,17 @@ def _make_unique_column_names(
     return tuple(names)
 
 
+def _skip_unquoted_lines(block: bytes, quote: bytes) -> bytes:
+    """Drop the lines without a quote, which need no validation, unless the other lines are frequent."""
+    lines, end = list[bytes](), 0
+    while (at := block.find(quote, end)) >= 0:
+        if len(lines) > (end + len(block) // 10) // MIN_QUOTE_DISTANCE:
+            return block
+        end = block.find(b"\n", at) + 1 or len(block)
+        lines.append(block[block.rfind(b"\n", 0, at) + 1 : end])
+    return b"".join(lines)
+
+
 class CsvParser:
     """Parses blocks of CSV lines into batches of string columns, with null for empty fields."""
 
@@ -243,7 +255,7 @@ class CsvParser:
             return block, b""
         start = block.rfind(b"\n", 0, block.find(self._quote)) + 1
         self._state.has_quoted_fields = self._state.has_quoted_fields or bool(self._quoted_field.search(block, start))
-        if has_match(block, self._simple_block):
+        if has_match(_skip_unquoted_lines(block, self._quote), self._simple_block):
             return self._quoted_field.sub(self._normalize_quoted_field, block) if self._layout.escape else block, b""
         end = records = 0
         joined: list[re.Match[bytes]] = []  # the rows of several lines

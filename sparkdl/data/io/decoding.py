@@ -178,12 +178,15 @@ def decode_to_utf8_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state
     rest = bytearray()
     try:
         for chunk in chunks:
-            rest += chunk if decoder is None else decoder.decode(chunk).encode()
+            text = chunk if decoder is None else decoder.decode(chunk).encode()
+            first = text.find(b"\n") + 1 or len(text)
+            last = max(first, text.rfind(b"\n") + 1)  # the lines in between are copied only once
+            rest += text[:first]
             line_ends = [at for at in (rest.find(b"\n"), rest.find(b"\r")) if at >= 0]
             check_record_size(min(line_ends, default=len(rest)), state)
             if end := (rest.rfind(b"\n") + 1 or rest.rfind(b"\r", 0, -1) + 1):
-                block = bytes(memoryview(rest)[:end])
-                rest = rest[end:]
+                block = b"".join([memoryview(rest)[:end], memoryview(text)[first:last]])
+                rest = rest[end:] + text[last:]
                 yield _to_utf8(block, layout, state)
         if rest:
             yield _to_utf8(bytes(rest + b"\n"), layout, state)

@@ -33,6 +33,7 @@ NUMBER_TYPES = (pa.int32(), pa.int64(), pa.float64())
 TIME_TYPES = (pa.date32(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 
+_NO_NUMBER = re.compile(rb"[:/A-DF-Za-dghj-mo-z]")  # a number has no letters but those of "e" and "inf"
 _GROUP_MARKS = " '\u00a0\u202f\u2019"
 _DAY, _MONTH, _YEAR = r"(?P<day>\d\d?)", r"(?P<month>\d\d?)", r"(?P<year>\d{4})"
 _ANY_YEAR, _MONTH_NAME = r"(?P<year>\d{4}|\d\d)", rf"(?P<month>{'|'.join(MONTHS)})[a-z]*\.?"
@@ -115,6 +116,8 @@ def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
         return times
     # A date has at least two numbers. This saves compiling the patterns of each format for each column of words.
     if value_format in TIME_FORMATS and pc.match_substring_regex(texts[:PROBE_ROWS], r"\d\D+\d").false_count:
+        return None
+    if value_format in NUMBER_FORMATS and _NO_NUMBER.search(_get_string_bytes(texts[: PROBE_ROWS**2])):
         return None
     encoded = texts.dictionary_encode()
     standard = normalize_number_or_date_strings(encoded.dictionary, value_format)

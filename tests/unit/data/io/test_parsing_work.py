@@ -13,6 +13,7 @@ from pyarrow import json as arrow_json
 from sparkdl.data import read_path
 from sparkdl.data.io import files
 from sparkdl.data.io.decoding import WINDOW_BYTES, count_lines
+from sparkdl.errors import DataError
 
 
 def read_rows(path):
@@ -40,3 +41,11 @@ def test_json_lines_with_times_are_parsed_once(tmp_path):
 def test_each_kind_of_line_ending_counts_once():
     assert [count_lines(text) for text in (b"", b"\r", b"a\r\nb\n\rc", b"\r\r\n\n")] == [0, 1, 3, 3]
     assert count_lines(b"a\r\n" * WINDOW_BYTES) == count_lines(b"\r" * WINDOW_BYTES) == WINDOW_BYTES
+
+
+@pytest.mark.parametrize("others", ["1,a\n", '1,"a"\n'], ids=["rare quotes", "frequent quotes"])
+def test_a_stray_quote_is_found_among_many_rows(tmp_path, others):
+    path = tmp_path / "a.csv"
+    path.write_text('x,y\n1,"b,c"\n' + others * 5000 + '2,"d"e\n' + others)
+    with pytest.raises(DataError, match="line 5003: a quoted field has text after its closing quote"):
+        read_rows(path)
