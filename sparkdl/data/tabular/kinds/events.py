@@ -196,7 +196,7 @@ def holds_events(arrow_type: pa.DataType) -> bool:
 def flatten_events(lists: pa.Array) -> tuple[dict[str, pa.Array], Array]:
     """Return the fields (M,) of all events that are not null, by dotted name, and the row (M,) of each event."""
     events = lists.flatten()
-    row = np.repeat(np.arange(len(lists)), measure_lists(lists))
+    row: Array = np.repeat(np.arange(len(lists)), measure_lists(lists))
     if events.null_count:
         row = row[events.is_valid().to_numpy(zero_copy_only=False)]
         events = events.drop_null()
@@ -204,7 +204,7 @@ def flatten_events(lists: pa.Array) -> tuple[dict[str, pa.Array], Array]:
 
 
 def _flatten_fields(structs: pa.Array) -> dict[str, pa.Array]:
-    fields = {}
+    fields: dict[str, pa.Array] = {}
     for each, values in zip(structs.type, structs.flatten(), strict=True) if pa.types.is_struct(structs.type) else ():
         if pa.types.is_struct(each.type):
             fields |= {f"{each.name}.{name}": inner for name, inner in _flatten_fields(values).items()}
@@ -259,7 +259,7 @@ def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
 def _mark_latest(codes: Array, row: Array) -> Array:
     """Mark the events (M,) whose value does not recur in their history. Sums of the marks count distinct values."""
     keys = row << CODE_BITS | np.nan_to_num(codes).astype(np.int64)
-    is_latest = np.zeros(len(row), bool)
+    is_latest: Array = np.zeros(len(row), bool)
     is_latest[::-1][np.unique(keys[::-1], return_index=True)[1]] = True
     return is_latest
 
