@@ -219,16 +219,14 @@ class TrainedModel:
             permutations: Number of feature orders to average. Each costs one prediction per feature and row.
 
         Returns:
-            Attributions that sum to the row's prediction minus the baseline's prediction.
+            Attributions that sum to the row's prediction minus the baseline's prediction. They print as a table.
 
         Raises:
             ConfigError: If an argument is invalid or the samples are multidimensional, such as images.
             DataError: If the input is invalid.
         """
         explainer = Explainer.create(self.scorer, baseline, target, permutations)
-        rows = convert_prediction_input(x, self.data)
-        result = self.scorer.apply_to_preprocessed_rows(partial(explainer.explain, self.scorer), rows)
-        return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
+        return explainer.explain_rows(self.scorer, convert_prediction_input(x, self.data))
 
     def __repr__(self) -> str:
         prediction = self.bound_task.describe_prediction(self.model.loss, self.data)

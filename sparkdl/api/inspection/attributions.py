@@ -63,7 +63,7 @@ class Attributions:
     features: tuple[str, ...]
     values: Array
     baseline: Array
-    _rows: ExplainedRows = None
+    _rows: ExplainedRows
 
     def describe(self, row: int = 0) -> dict[str, Any] | None:
         """Explain one row in terms of its raw values.

@@ -1,0 +1,94 @@
+"""Explanations as tables, charts and replies of the server."""
+
+import json
+from datetime import datetime
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from sparkdl import nn
+from sparkdl.errors import ConfigError, DataError
+from tests.support.event_rows import NOW, make_order, train_model
+from tests.support.task_rows import fit_quickly, make_rows
+
+DECISIVE = make_order(9, "north", returned=True)
+# Unsorted, with a null and with an event after the row's time.
+ORDERS = [make_order(2, "east"), None, make_order(-1, "north"), DECISIVE, make_order(30, "north")]
+ROW = {"now": NOW, "shop": "north", "orders": ORDERS}
+
+
+def test_an_event_has_the_effect_of_its_removal():
+    model = train_model()
+    row = model.explain([{**ROW, "orders": None}, ROW]).describe(1)
+    orders = row["features"][0]
+    assert (orders["name"], orders["value"], orders["typical"]) == ("orders", 3, 3)
+    assert orders["events"][0]["fields"] == DECISIVE
+    assert row["prediction"] == pytest.approx(model.predict(ROW)[0, 1], abs=1e-5)
+    for event in orders["events"]:
+        without = model.predict({**ROW, "orders": [order for order in ORDERS if order != event["fields"]]})
+        assert event["effect"] == pytest.approx(row["prediction"] - without[0, 1], abs=1e-5)
+
+
+def test_a_long_history_is_explained_by_the_events_that_the_model_reads():
+    orders = [DECISIVE, *(make_order(10 + i / 100, "east") for i in range(2000))]
+    features = train_model().explain({**ROW, "orders": orders}).describe()["features"]
+    assert [each["value"] for each in features if each["name"] == "orders"] == [256]
+
+
+def test_a_baseline_may_have_events():
+    model = train_model()
+    why = model.explain({**ROW, "orders": []}, baseline=ROW)
+    np.testing.assert_allclose(why.baseline, model.predict(ROW)[:, 1], atol=1e-5)
+    with pytest.raises(ConfigError, match="before the baseline's time"):
+        model.explain(ROW, baseline={"orders": ORDERS})
+
+
+def test_tables_and_charts_show_values_and_events_as_text(tmp_path):
+    why = train_model().explain({**ROW, "shop": "<b>$x_{$", "orders": [{**DECISIVE, "store": "<b>$x_{$"}]})
+    for text in (str(why), why._repr_html_()):
+        assert all(part in text for part in ("y = True has a probability", "typical", "1 event", "2024-05-23"))
+    assert "<b>$" not in why._repr_html_()
+    pytest.importorskip("matplotlib")
+    features, events = why.plot(tmp_path / "why.png").axes
+    assert sorted(bar.get_width() for bar in features.patches) == pytest.approx(sorted(why.values[0]))
+    assert "returned True" in events.get_yticklabels()[0].get_text()
+
+
+def test_values_stand_beside_the_typical_ones_in_every_form_of_input():
+    rows = make_rows(50)
+    model = fit_quickly(rows, "amount", {"features": ["x", "size"], "standardize": True}, net=nn.Dense(1), loss="mse")
+    batches = pa.Table.from_batches(pa.Table.from_pandas(rows).to_batches(7))
+    for x in (rows, rows[["x", "size"]].to_numpy(), batches):
+        found = {each["name"]: each for each in model.explain(x).describe(14)["features"]}
+        assert (found["x"]["value"], found["x"]["typical"]) == pytest.approx((rows.x[14], rows.x.mean()), abs=1e-5)
+    why = model.with_invalid_rows_allowed().explain(rows[:4].assign(x=[np.inf, 1, 2, 3]))
+    assert all(part in str(why) for part in ("Row 0 is invalid", "Row 1: amount is predicted as", "3 of 4 rows"))
+    with pytest.raises(ConfigError, match="one of the 4 explained rows"):
+        why.describe(4)
+
+
+def request(model, rows, **params):
+    pytest.importorskip("starlette")
+    from sparkdl.serve.app import Limits, ScoringApp
+    from sparkdl.serve.board import Board
+    from sparkdl.serve.follower import ModelFollower
+    from sparkdl.serve.protocol import JSON
+
+    app = ScoringApp(ModelFollower(lambda: ("1", model)), None, Limits(1 << 20, 1, 1), None, None, Board())
+    body = json.dumps({"dataframe_records": rows, "params": params}, default=datetime.isoformat)
+    return json.loads(app._score(body.encode(), JSON).body)
+
+
+def test_the_server_explains_a_few_rows_on_request():
+    model = train_model()
+    assert "explanations" not in request(model, [ROW])
+    reply = request(model.with_invalid_rows_allowed(), [{**ROW, "orders": 5}, ROW], explain="False", probability=True)
+    skipped, row = reply["explanations"]
+    assert (skipped, row["target"]) == (None, False)
+    assert row["prediction"] == pytest.approx(reply["predictions"][1][0], abs=1e-5)
+    assert row["features"][0]["events"][0]["fields"] == {**DECISIVE, "at": DECISIVE["at"].isoformat()}
+    with pytest.raises(DataError, match="may have 32 rows"):
+        request(model, [ROW] * 33, explain=True)
+    with pytest.raises(DataError, match="must be true"):
+        request(model, [ROW], explain=[1])
