@@ -20,6 +20,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config.load import convert_argument_to_config
+from sparkdl.data.tabular.event_shuffles import shuffle_matches
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.table_scoring import MAX_ROWS
 from sparkdl.storage.figures import save_figure
@@ -118,7 +119,7 @@ def _measure_importance(
     size = (1 + len(columns) * repeats) * metrics.accumulator_size
     check_memory(8 * size, f"The importance of {len(columns):,} features with repeats = {repeats:,}", "Lower repeats.")
     owners = map_inputs_to_features(scorer.data, columns)
-    positions = [np.flatnonzero(owners == i) for i in range(len(columns))]
+    positions = {name: np.flatnonzero(owners == i) for i, name in enumerate(columns)}
     reducer = functools.partial(_sum_metrics_with_shuffled_features, metrics, positions, repeats, rows, seed)
     sums, *_ = _sum_over_examples(scorer, examples, reducer, size, workers, separates_copies=True)
     sums = sums.reshape(-1, metrics.accumulator_size)
@@ -132,7 +133,7 @@ def _measure_importance(
 
 def _sum_metrics_with_shuffled_features(
     metrics: MetricSet,
-    columns: Sequence[Array],
+    columns: Mapping[str, Array],
     repeats: int,
     rows: int,
     seed: int,
@@ -145,7 +146,7 @@ def _sum_metrics_with_shuffled_features(
     The sums for the unchanged rows come first, followed by those for each shuffle of each feature.
     """
     acc = np.zeros((1 + len(columns) * repeats, metrics.accumulator_size))
-    shuffles = [at for at in columns for _ in range(repeats)]
+    shuffles = [pair for pair in columns.items() for _ in range(repeats)]
     predict = functools.partial(scorer.model.predict_raw, scorer.params, prepare=True)
     seen = 0
     quota = math.ceil(rows / len(scorer.data.train_counts))
@@ -160,9 +161,10 @@ def _sum_metrics_with_shuffled_features(
         for start in range(0, len(shuffles), step):
             group = shuffles[start : start + step]
             shuffled = np.tile(x, (len(group), 1, 1))
-            for copy, at in zip(shuffled, group, strict=True):
+            for copy, (name, at) in zip(shuffled, group, strict=True):
                 copy[:, at] = x[rng.permutation(len(x))[:, None], at]
                 refresh_statistics(scorer.data, copy)
+                shuffle_matches(scorer.data.preprocess, copy, name, rng)
             outputs = np.repeat(z[None], len(group), axis=0)
             is_changed = (shuffled != x).any(axis=2) | scorer.model.net.has_varying_outputs  # which pads to a batch
             outputs[is_changed] = predict(shuffled[is_changed])
