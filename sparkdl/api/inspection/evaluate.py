@@ -14,8 +14,10 @@ import numpy as np
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
+from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.api.sources import materialize_shards
 from sparkdl.backends.base import BroadcastRef
+from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
 from sparkdl.data.labels import LabelMap
@@ -109,6 +111,7 @@ def _sum_over_examples(
         backend, shards = stack.enter_context(
             materialize_shards(source, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info)
         )
+        stack.enter_context(use_numpy_if(not separates_copies and shards.info.train_rows < find_row_limit(scorer)))
         if separates_copies and has_clusters(shards, backend):
             placement = replace(Placement.from_rank_count(len(shards.handles)), spreads_copies=True)
             shards = backend.spread(shards, placement)

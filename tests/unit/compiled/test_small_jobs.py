@@ -184,3 +184,12 @@ def test_spark_tasks_use_numpy_only_in_a_small_job(calls, spark, tmp_path, monke
     monkeypatch.setattr(small_files, "MAX_ROWS", 1)
     assert model.transform(df).select("prediction").collect() == small
     assert (seen / "compiled").exists()
+
+
+def test_a_small_file_is_evaluated_with_numpy(calls, table_model, tmp_path, monkeypatch):
+    pq.write_table(make_table(600), path := tmp_path / "rows.parquet")
+    small = table_model.evaluate(path)
+    assert not calls
+    monkeypatch.setattr(small_files, "MAX_ROWS", 600)
+    assert table_model.evaluate(path)["loss"] == pytest.approx(small["loss"], rel=1e-4)
+    assert calls
