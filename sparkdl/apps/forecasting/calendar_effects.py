@@ -108,14 +108,19 @@ class CalendarEffects:
             return
         rows = _select_active_rows(panel, limits)
         owner = panel.owner[rows]
-        phases = np.unique(owner * season + panel.position[rows] % season, return_inverse=True)[1]
-        adjusted = _remove_season(phases, panel.values[rows])
+        phases = owner * season + panel.position[rows] % season
+        if len(limits) * season > len(rows):  # most numbers would be unused
+            phases = np.unique(phases, return_inverse=True)[1]
+        clock = panel.clock[rows]
         for cycle in cycles if len(rows) else ():
-            effect = _fit_effect(cycle, len(limits), owner, panel.clock[rows], adjusted)
+            cells = cycle.count_cells(clock)
+            if np.ptp(cells) + 1 < MIN_CYCLES * cycle.period:
+                continue
+            adjusted = _remove_season(phases, panel.values[rows] - self.of_rows[rows])
+            effect = _fit_effect(cycle, len(limits), owner, cells, adjusted)
             if effect is not None:
                 self._effects.append(effect)
                 self.of_rows += effect.look_up(panel.owner, panel.clock)
-                adjusted = _remove_season(phases, panel.values[rows] - self.of_rows[rows])
 
     def look_up(self, series: Array, positions: Array) -> Array:
         """Return the effects at the positions (N, T) of N series."""
@@ -147,12 +152,9 @@ def _remove_season(phases: Array, values: Array) -> Array:
     return np.asarray(rest + _average_by(phases, rest - rest.clip(-limit, limit)))
 
 
-def _fit_effect(cycle: Cycle, count: int, owner: Array, clock: Array, values: Array) -> _Effect | None:
+def _fit_effect(cycle: Cycle, count: int, owner: Array, cells: Array, values: Array) -> _Effect | None:
     """Fit the series in which at least half of the phases recur. Rows are sorted by series and time."""
     period = cycle.period
-    cells = cycle.count_cells(clock)
-    if np.ptp(cells) + 1 < MIN_CYCLES * period:
-        return None
     last_cycles = np.zeros(count, np.int64)
     numbers = cells // period
     last_cycles[owner] = numbers

@@ -43,5 +43,6 @@ def remove_spikes(values: Array, season: int) -> Array:
 
 def _shift(values: Array, steps: int) -> Array:
     """Move the columns to the right, or with negative `steps` to the left, and fill with NaN."""
-    padded = np.pad(values, ((0, 0), (max(steps, 0), max(-steps, 0))), constant_values=np.nan)
-    return np.asarray(padded[:, : values.shape[1]] if steps > 0 else padded[:, -values.shape[1] :])
+    shifted = np.roll(values, steps, axis=1)
+    shifted[:, slice(steps) if steps > 0 else slice(steps, None)] = np.nan
+    return shifted

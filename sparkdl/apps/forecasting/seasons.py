@@ -52,12 +52,14 @@ def estimate_profile(cells: Array, *, is_smooth: bool = True) -> Profile:
     profile = Profile(np.zeros((count, period)), *_estimate_growth(flat - levels, levels, weights), levels)
     rest = (flat - levels) / profile.scale(levels)
     width = period / FIRST_BAND if is_smooth else 0
+    is_gap = np.isnan(rest)
+    effective = weights.sum(axis=1) ** 2 / ((weights**2).sum(axis=1) + TINY)
     while width >= 2:
-        band = np.where(np.isnan(rest), np.nan, average_around(rest, int(width) | 1))
-        profile.values[:] += _shrink_means(band.reshape(cells.shape), weights)
-        rest = rest - band
+        band = average_around(rest, int(width) | 1)
+        profile.values[:] += _shrink_means(np.where(is_gap, 0, band).reshape(cells.shape), weights, effective)
+        rest -= band
         width /= BAND_RATIO
-    profile.values[:] += _shrink_means(rest.reshape(cells.shape), weights)
+    profile.values[:] += _shrink_means(_fill_gaps(rest).reshape(cells.shape), weights, effective)
     return profile
 
 
@@ -83,11 +85,15 @@ def _correlate_cycles(values: Array, period: int) -> tuple[Array, Array]:
     cells = (changes - _average_known(changes)).reshape(len(values), -1, period)
     counts = (~np.isnan(cells)).sum(axis=1)
     # Each cycle gets the same variance, so that a few volatile cycles do not decide.
-    cells = np.nan_to_num(cells) / (np.sqrt(_average_known(cells**2)) + TINY)
+    cells = _fill_gaps(cells) / (np.sqrt(_average_known(cells**2)) + TINY)
     pairs = (counts * (counts - 1)).sum(axis=1, keepdims=True).clip(1)
     products = (cells.sum(axis=1) ** 2 - (cells**2).sum(axis=1)).sum(axis=1, keepdims=True)
     overlap = (1 + 2 * lag**2) / (3 * lag)  # changes that share steps raise the variance by this factor
     return products / pairs, np.sqrt(2 * overlap / pairs)
+
+
+def _fill_gaps(values: Array) -> Array:
+    return np.where(np.isnan(values), 0, values)
 
 
 def _average_known(values: Array) -> Array:
@@ -96,19 +102,19 @@ def _average_known(values: Array) -> Array:
     return np.asarray(np.nansum(values, axis=-1, keepdims=True) / counts.clip(1))
 
 
-def average_around(values: Array, width: int, centers: Array | None = None) -> Array:
-    """Average the `width` values (N, T) around each position, or around `centers` (N, T). NaN is a gap."""
+def average_around(values: Array, width: int) -> Array:
+    """Average the `width` values (N, T) around each position. NaN is a gap."""
     length = values.shape[1]
-    first = (np.arange(length)[None] if centers is None else centers) - width // 2
-    offsets = (length + 1) * np.arange(len(values))[:, None]
-    starts, stops = (offsets + at.clip(0, length) for at in (first, first + width))
     is_known = ~np.isnan(values)
-    sums = np.zeros((len(values), length + 1))
+    first = width // 2 + 1
     totals = []
-    for terms in (np.where(is_known, values, 0), is_known):
-        np.cumsum(terms, axis=1, out=sums[:, 1:])
-        totals.append(sums.take(stops) - sums.take(starts))
-    return np.asarray(totals[0] / np.where(totals[1] > 0, totals[1], np.nan))
+    for terms in (np.where(is_known, values, 0), is_known.astype(np.int32)):
+        sums = np.zeros((len(values), length + width), terms.dtype)
+        sums[:, first : first + length] = terms
+        np.cumsum(sums, axis=1, dtype=sums.dtype, out=sums)
+        totals.append(sums[:, width:] - sums[:, :length])
+    with np.errstate(invalid="ignore"):  # 0 / 0 where all values are gaps
+        return np.asarray(totals[0] / totals[1])
 
 
 def _estimate_levels(values: Array, period: int) -> Array:
@@ -118,7 +124,10 @@ def _estimate_levels(values: Array, period: int) -> Array:
     low = is_known.argmax(axis=1, keepdims=True) + period // 2
     high = np.maximum(len(steps) - is_known[:, ::-1].argmax(axis=1, keepdims=True) - period + period // 2, low)
     centers = steps.clip(low, high)
-    levels = np.nan_to_num(average_around(values, period, centers))
+    # A center lies beyond the end if the values start less than half a cycle before it.
+    padded = np.pad(values, ((0, 0), (0, period // 2)), constant_values=np.nan)
+    offsets = padded.shape[1] * np.arange(len(values))[:, None]
+    levels = _fill_gaps(average_around(padded, period).take(offsets + centers))
     slope = (levels[:, -1:] - levels[:, :1]) / np.maximum(high - low, period)
     return np.asarray(levels + slope * (steps - centers + 0.5 * (1 - period % 2)))
 
@@ -126,12 +135,12 @@ def _estimate_levels(values: Array, period: int) -> Array:
 def _estimate_growth(rest: Array, levels: Array, weights: Array) -> tuple[Array, Array]:
     """Regress the amplitude on the level. Return the mean level and the slope, each (N, 1)."""
     levels = levels.reshape(weights.shape)
-    rest = np.nan_to_num(rest).reshape(weights.shape)
+    rest = _fill_gaps(rest).reshape(weights.shape)
 
     def add_up(values: Array) -> Array:
-        return np.asarray((weights * values).sum(axis=(1, 2), keepdims=True))
+        return np.asarray(np.einsum("ncp,ncp->n", weights, values)[:, None, None])
 
-    total = add_up(np.ones(1)) + TINY
+    total = weights.sum(axis=(1, 2), keepdims=True) + TINY
     center = add_up(levels) / total
     means = _average_cycles(rest, weights)[:, None]
     x = means * (levels - center)
@@ -147,14 +156,13 @@ def _average_cycles(cells: Array, weights: Array) -> Array:
     return np.asarray(np.einsum("ncp,ncp->np", weights, cells) / (weights.sum(axis=1) + TINY))
 
 
-def _shrink_means(cells: Array, weights: Array) -> Array:
+def _shrink_means(cells: Array, weights: Array, effective: Array) -> Array:
     """Average each phase (N, P) over the cycles, and shrink the mean by its share of noise.
 
     A value that occurs in only one cycle raises its phase's variance as much as its mean, so it leaves no trace.
+    `effective` is each phase's effective number of cycles.
     """
-    cells = np.where(np.isnan(cells), 0, cells)
     means = _average_cycles(cells, weights)
-    effective = weights.sum(axis=1) ** 2 / ((weights**2).sum(axis=1) + TINY)
     is_repeated = effective > 1.01
     spread = _average_cycles((cells - means[:, None]) ** 2, weights)
     local = spread / np.where(is_repeated, effective - 1, np.inf)

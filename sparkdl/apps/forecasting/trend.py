@@ -101,21 +101,22 @@ def _combine_smoothers(values: Array, horizon: int, sharpness: Array, first_shar
     length = values.shape[1]
     stride = max(1, horizon // 6) | 1
     origins = np.arange(length, 0, -stride)[: ORIGINS + 1 + horizon // stride]  # the first is the present
-    levels, ages = _smooth(values, origins)
-    slopes = _fit_slopes(values, origins)[..., None, None] * DRIFTS
+    levels, ages = (each.repeat(len(DRIFTS), axis=2) for each in _smooth(values, origins))
+    slopes = _fit_slopes(values, origins)[..., None] * np.tile(DRIFTS, len(HALF_LIVES))
 
     def forecast(leads: Array, at: slice) -> Array:
         """Return (N, origins, leads, candidates)."""
         reach = (1 - DAMPING ** (leads + 1)) / (1 - DAMPING)
-        result = levels[:, at, None, :, None] + slopes[:, at, None] * (ages[:, at, None] + reach[:, None])[..., None]
-        return np.asarray(result.reshape(*result.shape[:3], -1))
+        return np.asarray(levels[:, at, None] + slopes[:, at, None] * (ages[:, at, None] + reach[:, None]))
 
     leads = np.unique(np.geomspace(1, horizon, LEADS).round().astype(np.intp)) - 1
     actual = np.pad(values, ((0, 0), (0, horizon)), constant_values=np.nan)[:, origins[:, None] + leads]
     actual[(~np.isnan(values)).cumsum(axis=1)[:, origins - 1] < MIN_PAST] = np.nan
     errors = actual[..., None] - forecast(leads, slice(None))
     counts = (~np.isnan(actual)).sum(axis=1)
-    losses = np.sqrt(np.nansum(errors**2, axis=1)) + TINY
+    squares = np.square(errors)
+    squares[np.isnan(actual)] = 0
+    losses = np.sqrt(squares.sum(axis=1)) + TINY
     independent = counts * np.minimum(1, np.sqrt(stride / (leads + 1)))
     excess = np.log(losses / losses.min(axis=2, keepdims=True))
     penalties = (sharpness * independent)[..., None] * excess
@@ -137,6 +138,8 @@ def _smooth(values: Array, origins: Array) -> tuple[Array, Array]:
     by_age = 0.5 ** np.minimum(steps / HALF_LIVES, 250 + steps * 1e-3)
     weights = np.pad(by_age, ((0, 1), (0, 0))).take(ages[..., 0].clip(-1), axis=0)
     is_known = (~np.isnan(values)).astype(np.float64)
+    if (is_known == is_known[0]).all():  # series with the same gaps share their totals and ages
+        is_known = is_known[:1]
     totals = np.tensordot(is_known, weights, 1) + TINY
     return np.tensordot(np.nan_to_num(values), weights, 1) / totals, np.tensordot(is_known, weights * ages, 1) / totals
 
