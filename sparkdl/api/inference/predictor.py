@@ -27,7 +27,6 @@ class Predictor:
 
     def __init__(self, scorer: Scorer) -> None:
         self._scorer = scorer
-        self._has_steps = scorer.data.spec.has_steps
         self.encoder = RowEncoder(scorer.data, self._log_unseen)
 
     def predict(self, x: Features) -> Array:
@@ -39,7 +38,7 @@ class Predictor:
         """Return the labels, and keep the probabilities of only one chunk at a time."""
         scorer = self._scorer
         # Tags depend on the words of their rows, and the probabilities of an SVM do not give its labels.
-        if scorer.data.spec.label_position or has_choices(scorer.model.loss):
+        if scorer.reads_rows or has_choices(scorer.model.loss):
             return scorer.predict_labels(convert_prediction_input(x, scorer.data))
         return np.concatenate(list(map(scorer.decode_labels, self._predict_chunks(x))))
 
@@ -50,7 +49,7 @@ class Predictor:
 
     def _predict_chunks(self, x: Features) -> Iterable[Array]:
         scorer = self._scorer
-        if self._has_steps:
+        if scorer.reads_rows:
             rows = convert_prediction_input(x, scorer.data)
             return [scorer.predict(rows) if isinstance(rows, np.ndarray) else scorer.predict_steps(rows)]
         is_small, chunks = self._plan_chunks(x)

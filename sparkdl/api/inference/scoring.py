@@ -250,6 +250,11 @@ class Scorer:
             y[~is_filled] = np.nan
         return y
 
+    @property
+    def reads_rows(self) -> bool:
+        """Whether decoding needs the input rows besides the network's outputs."""
+        return self._decoder.reads_rows
+
     @cached_property
     def has_custom_decoder(self) -> bool:
         """Whether a custom task's own code turns the predicted values into the column "prediction"."""
