@@ -214,8 +214,9 @@ class _Assessment:
         checks = self.config.checks
         usual = self._select_usual(subject, lambda m: m.quantiles)
         earlier = [each.measurement for each in usual]
-        if usual and m.quantiles:
-            self.now.prediction_drift = _compare_predictions(earlier, m)
+        if m.quantiles and (alike := [each for each in earlier if each.summaries == m.summaries]):
+            drifts = (_compare_predictions(alike, m, i) for i in range(m.summaries))
+            self.now.prediction_drift = max(drifts, key=lambda drift: drift.stability)
         unscored = [(each.unscored / each.rows, each.rows) for each in earlier]
         if _exceeds_share(m.unscored / m.rows, m.rows, 0.0 if usual else 0.5, unscored, checks.nulls.warn):
             return "prediction", f"{m.unscored / m.rows:.1%} of the rows are invalid and have no prediction."
@@ -373,14 +374,18 @@ def _exceeds_share(
     return share - usual > max(limit, noise) + variation
 
 
-def _compare_predictions(earlier: Sequence[Measurement], now: Measurement) -> HistogramComparison:
-    edges = choose_bucket_edges(np.concatenate([each.quantiles for each in earlier]))
+def _compare_predictions(earlier: Sequence[Measurement], now: Measurement, summary: int) -> HistogramComparison:
+    def select(m: Measurement) -> Array:
+        return np.asarray(np.reshape(m.quantiles, (m.summaries, -1))[summary])
+
+    values = np.concatenate([*map(select, earlier)])
+    edges = choose_bucket_edges(values)
     if not edges:  # the earlier predictions were constant
-        edges = (float(np.nextafter(earlier[0].quantiles[0], -np.inf)), earlier[0].quantiles[0])
+        edges = (float(np.nextafter(values[0], -np.inf)), float(values[0]))
 
     def count(m: Measurement) -> Array:
-        buckets = np.bincount(np.searchsorted(edges, m.quantiles), minlength=len(edges) + 1)
-        return buckets * (m.rows - m.unscored) / len(m.quantiles)
+        buckets = np.bincount(np.searchsorted(edges, select(m)), minlength=len(edges) + 1)
+        return buckets * (m.rows - m.unscored) / buckets.sum()
 
     before = NumericHistogram(edges, tuple(np.sum([count(m) for m in earlier], axis=0)), 0)
     return before.compare_with(NumericHistogram(edges, tuple(count(now)), 0))

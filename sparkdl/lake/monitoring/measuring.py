@@ -36,6 +36,7 @@ from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked_values, select_contents
 from sparkdl.lake.validation.summaries import summarize_column
+from sparkdl.nn.losses.multitask import list_heads
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks.groups import collect, map_groups
 from sparkdl.tasks.label_reader import Targets
@@ -65,13 +66,14 @@ class Measurement:
     Attributes:
         slice: "column = value", or "" for all rows.
         unscored: Number of rows without a prediction.
-        quantiles: Evenly spaced quantiles of a number that summarizes each prediction.
+        quantiles: Evenly spaced quantiles of a number that summarizes each prediction, for one summary after another.
         labeled: Number of rows that `realized` is computed from.
         unknown_labels: Number of rows with a class that the version does not have.
         is_ambiguous: Whether so many keys have several labels that the other rows would give a biased metric.
         error: Standard error of `realized`.
         estimates: The expected metric at each temperature.
         losses: The sum of the labeled rows' log losses at each temperature.
+        summaries: How many numbers summarize a prediction. Labels of different kinds have one each.
     """
 
     partition: str
@@ -89,6 +91,7 @@ class Measurement:
     error: float | None = None
     estimates: Sequence[float] = ()
     losses: Sequence[float] = ()
+    summaries: int = 1
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Measurement:
@@ -219,7 +222,7 @@ class _ScoredRows:
         self._rng = np.random.default_rng(zlib.crc32(self._values.tobytes()))
 
     def add_up(self, positions: Array) -> Sums:
-        """Return the sums of some rows. "quantiles" has rows of (value, weight), which are joined instead of added."""
+        """Return the sums of some rows. "quantiles" has rows of (values, weight), which are joined, not added."""
         sums = {f"column {name}": column.add_up(positions) for name, column in self._inputs.items()}
         counts = [len(positions), self._is_unscored[positions].sum(), self._is_ambiguous[positions].sum(), 0]
         positions = positions[np.isfinite(self._values[positions]).all(axis=1)]
@@ -249,10 +252,12 @@ class _ScoredRows:
         return None if is_empty else self._scorer.labels.read(labels)
 
     def _summarize(self, values: Array) -> Array:
-        """Reduce each prediction to the probability of the second of two classes, the likeliest class or its mean."""
-        if not self._has_classes:
-            return np.asarray(values.mean(axis=1))
-        return values[:, -1] if values.shape[1] <= 2 else np.asarray(values.argmax(axis=1), np.float64)
+        """Reduce predictions to (N, summaries): the likeliest class, the second probability of two, or the mean."""
+        heads = list_heads(self._scorer.metrics.loss) if self._scorer else []
+        if not (heads or self._has_classes):
+            return np.asarray(values.mean(axis=1, keepdims=True))
+        parts = [values[:, head.outputs] for head in heads] or [values]
+        return np.column_stack([part[:, -1] if part.shape[1] <= 2 else part.argmax(axis=1) for part in parts])
 
 
 def _encode_summaries(columns: Mapping[Key, pa.ChunkedArray], reference: VersionReference) -> dict[str, EncodedColumn]:
@@ -287,12 +292,12 @@ def _to_matrix(lists: pa.ListArray, *, pads: bool) -> Array:
 
 
 def _compute_quantiles(values: Array, weights: Array) -> Array:
-    """Reduce weighted values (N,) to at most QUANTILES rows of (value, weight) with equal weights."""
+    """Reduce each column of weighted values (N, S) to at most QUANTILES rows of (values, weight)."""
     count = min(QUANTILES, round(weights.sum()))
-    order = np.argsort(values)
     step = weights.sum() / count
-    chosen = order[np.searchsorted(weights[order].cumsum(), (np.arange(count) + 0.5) * step)]
-    return np.column_stack([values[chosen], np.full(count, step)])
+    ranks = (np.arange(count) + 0.5) * step
+    chosen = [order[np.searchsorted(weights[order].cumsum(), ranks)] for order in np.argsort(values, axis=0).T]
+    return np.column_stack([np.take_along_axis(values, np.transpose(chosen), 0), np.full(count, step)])
 
 
 def _finish_groups(shared: BroadcastRef[_Layout], rows: pa.Table, starts: Array) -> pa.Table:
@@ -302,7 +307,7 @@ def _finish_groups(shared: BroadcastRef[_Layout], rows: pa.Table, starts: Array)
         quantiles = []
         for packed in rows["sums"][start:end]:
             sums = dict(from_safetensors(zlib.decompress(packed.as_py())))
-            quantiles.append(sums.pop("quantiles", np.empty((0, 2))))
+            quantiles += [sums.pop("quantiles")] if "quantiles" in sums else []
             total |= {name: total.get(name, 0) + values for name, values in sums.items()}
         partition, version, name = json.loads(rows["group"][start].as_py())
         count, unscored, ambiguous, unknown = map(int, total["counts"])
@@ -319,8 +324,10 @@ def _finish_groups(shared: BroadcastRef[_Layout], rows: pa.Table, starts: Array)
         )
         if ambiguous > MAX_AMBIGUOUS * count:
             measurement = replace(measurement, is_ambiguous=True, labeled=0, realized=None, error=None, losses=())
-        if len(points := np.concatenate(quantiles)):
-            measurement = replace(measurement, quantiles=_compute_quantiles(*points.T)[:, 0].tolist())
+        if quantiles:
+            points = np.concatenate(quantiles)
+            values = _compute_quantiles(points[:, :-1], points[:, -1])[:, :-1].T
+            measurement = replace(measurement, quantiles=values.ravel().tolist(), summaries=len(values))
         texts.append(json.dumps(asdict(measurement)))
     return pa.table([texts], schema=MEASUREMENTS)
 
