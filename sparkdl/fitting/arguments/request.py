@@ -168,6 +168,11 @@ def resolve_arguments(
         net = default_net if is_default else settings.net
         settings = _identify_network(replace(settings, loss=position_loss, net=net), weights)
     _check_effort(settings, chosen)
+    if data_spec.valid_gap and valid is not None:
+        raise ConfigError(
+            f"data.valid_gap = {data_spec.valid_gap:g} applies to the rows that data.valid_time holds out, not to a "
+            "validation set. Remove the validation set, or remove data.valid_gap and leave the gap out of the rows."
+        )
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
     # A resumed run may keep its sorted tags and its inferred loss, whatever a module offers.

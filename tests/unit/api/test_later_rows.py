@@ -186,6 +186,11 @@ def test_an_impossible_gap_is_refused(options):
         fit(spec=replace(BY_TIME, **options))
 
 
+def test_a_gap_before_a_validation_set_is_refused():
+    with pytest.raises(ConfigError, match="valid_gap = 5 applies to"):
+        fit_one_step(ROWS[:1700], replace(BY_TIME, valid_gap=5), valid=ROWS[1700:])
+
+
 @pytest.mark.long
 def test_a_time_budget_leaves_one_network_in_both_stages():
     options = {"workers": 1, "callbacks": [TimeBudget(1e6)]}
