@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 from typing_extensions import Self
@@ -72,6 +72,10 @@ class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
     def _find_invalid_targets(self, y: Array) -> Array:
         """Return a mask (N,) of the rows of y (N, T) that are outside `_domain`."""
         return np.zeros(len(y), bool)
+
+    def _list_heads(self) -> list[Head]:
+        """Return the labels that each have their own outputs and loss. Most losses have none."""
+        return []
 
     def forward(self, z: Array, y: Array) -> Array:
         """Compute the unweighted losses of a batch with NumPy functions, which `__call__` differentiates.
@@ -161,6 +165,29 @@ class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
             ValueError: If an option names a label that is not in `classes`.
         """
         return self
+
+
+class Head(NamedTuple):
+    """One label: its name, its column of the targets, its slice of the outputs, and its loss with a weight."""
+
+    name: str
+    column: int
+    outputs: slice
+    loss: Loss
+    weight: float
+
+    @property
+    def width(self) -> int:
+        return int(self.outputs.stop - self.outputs.start)
+
+    @property
+    def classes(self) -> int:
+        """The number of classes, or 0 for a number. Two classes share one output."""
+        return max(self.width, 2) if self.loss.from_logits else 0
+
+    def find_known(self, y: Array) -> Array:
+        """Return a mask (N,) of the rows of y (N, L) whose label is neither missing nor an unseen class."""
+        return np.asarray(y[:, self.column] < (self.classes or np.inf))
 
 
 @dataclass(frozen=True)

@@ -7,38 +7,14 @@ import math
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
-from typing import NamedTuple
 
 import numpy as np
 
 from sparkdl._base.fields import check_fields
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import Loss, OutputShapeError, check_target_count, resolve_sample_weights
+from sparkdl.nn.losses.basic import Head, Loss, OutputShapeError, check_target_count, resolve_sample_weights
 from sparkdl.nn.losses.standardized import unwrap_loss
-
-
-class Head(NamedTuple):
-    """One label: its name, its column of the targets, its slice of the outputs, and its loss with a weight."""
-
-    name: str
-    column: int
-    outputs: slice
-    loss: Loss
-    weight: float
-
-    @property
-    def width(self) -> int:
-        return int(self.outputs.stop - self.outputs.start)
-
-    @property
-    def classes(self) -> int:
-        """The number of classes, or 0 for a number. Two classes share one output."""
-        return max(self.width, 2) if self.loss.from_logits else 0
-
-    def find_known(self, y: Array) -> Array:
-        """Return a mask (N,) of the rows of y (N, L) whose label is neither missing nor an unseen class."""
-        return np.asarray(y[:, self.column] < (self.classes or np.inf))
 
 
 @dataclass(frozen=True)
@@ -69,6 +45,9 @@ class MultiTask(Loss):
             raise InvalidValueError(f"MultiTask(weights={self.weights}): each weight must be finite and at least 0.")
         for name in ("losses", "weights", "names", "widths", "units"):
             object.__setattr__(self, name, tuple(getattr(self, name)))
+
+    def _list_heads(self) -> list[Head]:
+        return self._heads
 
     @cached_property
     def _heads(self) -> list[Head]:
@@ -104,4 +83,4 @@ class MultiTask(Loss):
 
 def list_heads(loss: Loss) -> list[Head]:
     """Return the labels of a fitted `MultiTask` within its wrappers, or [] for any other loss."""
-    return getattr(unwrap_loss(loss), "_heads", [])
+    return unwrap_loss(loss)._list_heads()

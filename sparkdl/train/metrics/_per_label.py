@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.multitask import Head
+from sparkdl.nn.losses.basic import Head
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import AUC, Accuracy, PerClassMetric, resolve_average
 from sparkdl.train.metrics.function import FunctionMetric
