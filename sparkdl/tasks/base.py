@@ -349,6 +349,13 @@ class Task(TaskLifecycle, ABC):
             return z
         return z[..., [own.spec.tags.index(tag) for tag in merged.spec.tags]]  # an ensemble has an axis of members
 
+    def align_loss(self, loss: Loss, merged: DataInfo) -> Loss:
+        """Return the loss that reads the result of `align_outputs`.
+
+        :meta private:
+        """
+        return loss
+
     def build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
         """Build layers that reduce the outputs (members, ...) of an ensemble to the outputs of its mean prediction."""
         return (Reduce("mean", (0,)),)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -12,13 +12,15 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
+from sparkdl.data.label_kinds.mixed import fold_class
 from sparkdl.data.spec import MULTITASK
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, SoftmaxCrossEntropy, Standardized
-from sparkdl.nn.losses.multitask import Head, MultiTask, list_heads
+from sparkdl.nn.losses.basic import Head
+from sparkdl.nn.losses.multitask import MultiTask, list_heads
 from sparkdl.nn.losses.standardized import has_affine_output, replace_innermost_loss, unwrap_loss
 from sparkdl.tasks.base import Task
-from sparkdl.tasks.classification import expand_binary_probabilities
+from sparkdl.tasks.classification import ABSENT_CLASS_LOGIT, expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train.metrics import AUC, Accuracy, LogLoss, MeanAbsoluteError, MeanSquaredError, Metric
@@ -99,7 +101,24 @@ class SeveralLabels(Task):
         return {name: value for name, value in results.items() if value == value}  # NaN if no row has the label
 
     def describe_view(self, data: DataInfo) -> object:
-        return _list_classes(data)
+        return [*map(bool, _list_classes(data))]
+
+    def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
+        """Keep the last model's classes. A new class would give it an enormous loss, which hides the other labels."""
+        first = datasets[0]
+        return replace(first, spec=replace(first.spec, label_classes=datasets[-1].spec.label_classes))
+
+    def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
+        parts = np.split(z, np.cumsum([*map(_count_outputs, _list_classes(own))])[:-1], axis=-1)
+        return np.concatenate([*map(_select_classes, parts, _list_classes(own), _list_classes(merged))], axis=-1)
+
+    def align_loss(self, loss: Loss, merged: DataInfo) -> Loss:
+        widths = [*map(_count_outputs, _list_classes(merged))]
+        losses = [
+            head.loss if head.width == width else _choose_loss(head.name, classes, None)
+            for head, width, classes in zip(list_heads(loss), widths, _list_classes(merged), strict=True)
+        ]
+        return replace_innermost_loss(loss, replace(cast(MultiTask, unwrap_loss(loss)), losses=losses, widths=widths))
 
     def build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
         raise ConfigError(f"Ensembles of the task {self.name!r} need equal member counts. Use such models.")
@@ -137,6 +156,17 @@ class _LabelsDecoder(Decoder):
 def _decide(p: Array, classes: tuple[Label, ...]) -> Array:
     """Convert one label's predictions (N, width) to its most probable classes or its numbers (N,)."""
     return np.asarray(np.array(classes)[expand_binary_probabilities(p).argmax(axis=1)] if classes else p[:, 0])
+
+
+def _select_classes(z: Array, own: tuple[Label, ...], wanted: tuple[Label, ...]) -> Array:
+    """Convert one label's logits (..., width) of the classes `own` to those of the classes `wanted`."""
+    if own == wanted:
+        return z
+    logits = np.moveaxis(z, -1, 0)
+    by_class = dict(zip(map(fold_class, own), logits if len(own) > 2 else [0 * logits[0], logits[0]], strict=True))
+    absent = np.full_like(logits[0], ABSENT_CLASS_LOGIT)
+    selected = np.stack([by_class.get(fold_class(label), absent) for label in wanted], axis=-1)
+    return selected if len(wanted) > 2 else np.diff(selected)
 
 
 def _choose_loss(name: str, classes: tuple[Label, ...], given: Loss | None) -> Loss:

@@ -34,7 +34,6 @@ from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_a
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, reraise_as
-from sparkdl.nn import PerStep
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks import Task
@@ -104,13 +103,12 @@ class MultiModelEvaluator:
         task = models[0].scorer.bound_task
         targets = task.merge_targets([m.data for m in models])
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
-        specs = tuple(replace(m.scorer.data.evaluation_spec, tags=targets.spec.tags, **shared_columns) for m in models)
+        shared_columns |= {"tags": targets.spec.tags, "label_classes": targets.spec.label_classes}
+        specs = tuple(replace(m.scorer.data.evaluation_spec, **shared_columns) for m in models)
         metric_sets = []
         for m in models:
             shape = m.scorer.bound_task.align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]
-            loss = m.model.loss
-            if isinstance(loss, PerStep):  # entities are decoded from the aligned outputs
-                loss = replace(loss, tags=tuple(map(str, targets.classes)))
+            loss = m.bound_task.align_loss(m.model.loss, targets)
             threshold = m.data.threshold
             if threshold is not None and threshold.positive is not None and shape[-1:] != (1,) and targets.labels:
                 index = targets.labels.encode(np.array([m.classes[threshold.positive]]))

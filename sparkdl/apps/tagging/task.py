@@ -137,6 +137,10 @@ class Tagging(PositionClasses):
             z = z[:, -width:] if own.spec.pad else z[:, :width]
         return super().align_outputs(z, own, merged)
 
+    def align_loss(self, loss: Loss, merged: DataInfo) -> Loss:
+        # Entities are decoded from the aligned outputs.
+        return replace(loss, tags=tuple(map(str, merged.classes))) if isinstance(loss, PerStep) else loss
+
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)
         return index, np.asarray((index < len(data.classes)).all(axis=1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -51,13 +52,14 @@ def merge_classes(known: tuple[Label, ...], found: tuple[Label, ...]) -> tuple[L
     """Return the known classes, followed by those in `found` that are more than another spelling of one."""
     classes: dict[str, Label] = {}
     for label in (*known, *found):
-        classes.setdefault(_fold(label), label)
+        classes.setdefault(fold_class(label), label)
     return tuple(classes.values())
 
 
-def _fold(label: Label) -> str:
+def fold_class(label: Label) -> str:
     """Return a key that ignores a class's letter case and type, which differs between files and libraries."""
     text = str(int(label) if isinstance(label, float) and label.is_integer() else label).strip().casefold()
+    text = re.sub(r"^(-?\d+)\.0*$", r"\1", text)
     return {"false": "0", "true": "1"}.get(text, text)
 
 
@@ -68,9 +70,9 @@ def _read_column(batch: LabelBatch, name: str) -> Array:
     if is_string:
         values = trim_and_mask_missing(values, ["", *batch.spec.missing])
     if classes:
-        index = {_fold(label): i for i, label in enumerate(classes)} | {"nan": np.nan}
+        index = {fold_class(label): i for i, label in enumerate(classes)} | {"nan": np.nan}
         encoded = values.dictionary_encode()
-        codes = [index.get(_fold(label), len(classes)) for label in encoded.dictionary.to_pylist()]
+        codes = [index.get(fold_class(label), len(classes)) for label in encoded.dictionary.to_pylist()]
         return np.asarray(np.take([*codes, np.nan], encoded.indices.fill_null(-1).to_numpy()))
     numbers = parse_floats_recording_invalid(name, batch.standardize(values), batch.problems) if is_string else values
     y = to_numpy_vector(numbers, np.float64) + 0.0  # -0.0 equals 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +13,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.label_kinds.mixed import merge_classes
 from sparkdl.data.source.base import Source
 from sparkdl.data.spec import MULTITASK, DataSpec
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text_labels import split_numbers_and_words
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.labels import collect_distinct
@@ -34,9 +36,12 @@ def needs_own_tasks(source: Source, sample: pa.Table, spec: DataSpec, given: Sel
     types = [get_logical_type(column.type) for column in columns]
     if len(columns) < 2 or not all(is_number(each) or is_text(each) or pa.types.is_null(each) for each in types):
         return False
-    has_nulls = any(True in column.is_null(nan_is_null=True).to_pylist() for column in columns)
-    if has_nulls and given and not given.skips_invalid:
-        return True
+    if given and not given.skips_invalid:
+        found = list(_count_nulls(sample.select(spec.label_columns).to_batches()))
+        schema = "first long, second long, nulls long"
+        is_whole = len(sample) < SAMPLE_ROWS
+        if found or (not is_whole and source.tally(spec.label_columns, _count_nulls, schema, "find null labels")):
+            return True
     if given and given.task:
         return False
     tasks = (_infer_task(source, name, column) for name, column in zip(spec.label_columns, columns, strict=True))
@@ -75,6 +80,13 @@ def resolve_several_labels(
     classes = {name: _collect_classes(source, spec, name) for name in names if tasks[name] == CLASSIFICATION.name}
     spec = replace(spec, task=MULTITASK, label_tasks=tasks, label_classes=classes)
     return spec, TASKS[MULTITASK].default_loss if has_no_loss else loss
+
+
+def _count_nulls(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Yield the number of missing values in each batch that has any, in the form that `Source.tally` sums."""
+    for batch in batches:
+        if count := sum(column.is_null(nan_is_null=True).true_count for column in batch.columns):
+            yield pa.record_batch({"first": [0], "second": [0], "nulls": [count]})
 
 
 def _takes_labels(net: Any, spec: DataSpec) -> bool:

@@ -51,7 +51,7 @@ def find_novelty(model: TrainedModel, rows: pa.Table, given: DataSpec) -> Novelt
     for i, name in enumerate(model.data.spec.label_columns):
         classes = model.data.spec.label_classes.get(name)
         if encoded is not None and classes and (encoded.rows.y[:, i] == len(classes)).sum() >= least:
-            return Novelty(misfit=f"{name} has a new class")
+            return Novelty(has_new_class=True, misfit=f"{name} has a new class")
     if encoded is None or not model.data.classes:
         return Novelty()
     _, is_known = scorer.bound_task.encode_targets(encoded.rows.y, scorer.data)

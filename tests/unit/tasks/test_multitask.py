@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
+
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import sparkdl
@@ -11,7 +14,9 @@ from sparkdl import nn
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.config import from_dict
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.promotion.gate import check_safety
 from tests.support.commands import require_success
 from tests.support.mixed_labels import FEATURES, LABELS, SMALL, TARGETS, draw_rows, fit_quickly
 
@@ -163,3 +168,31 @@ def test_the_commands_write_a_column_per_label(tmp_path):
     scored = pd.read_csv(tmp_path / "scored.csv")
     assert {*scored.prediction_plan} <= {"basic", "pro", "team"}
     assert scored.prediction_clicked.dtype == scored.probability_plan_pro.dtype == float
+
+
+def test_a_null_label_after_the_sample_is_masked():
+    rows = draw_rows(1500)
+    rows.loc[1400:, "b"] = np.nan
+    data = fit_quickly(rows, features=["a"], label=["b", "c"]).data
+    assert (data.spec.task_name, data.train_rows + data.valid_rows) == ("multitask", 1500)
+
+
+@pytest.mark.parametrize("step", [0.5, Decimal("1.00")], ids=["half stars", "decimals"])
+def test_numeric_classes_are_known_in_any_spelling(step):
+    rows = ROWS.assign(stars=[step * int(count) for count in np.digitize(ROWS.a, [-0.5, 0.5]) + 2])
+    own = fit_quickly(rows, features=["a"], task={"stars": "classification", "b": "regression"}, epochs=10)
+    assert own.evaluate(rows)["accuracy/stars"] > 0.8
+
+
+@pytest.mark.parametrize("known", [["pro", "team"], ["basic", "pro", "team"]], ids=["two classes", "three"])
+def test_a_candidate_with_a_new_class_is_compared_with_production(known):
+    old = ROWS.assign(plan=ROWS.plan.where(ROWS.plan.isin(known)))
+    new = old.assign(plan=old.plan.mask(old.c > 1.5, "extra"))
+    champion = fit_quickly(old, label=LABELS, epochs=10)
+    holdout = pa.Table.from_pandas(new)
+    expected = champion.evaluate(new)["loss_ratio"]
+    for rows, is_worse in ((new, False), (new.assign(seconds=6000 - new.seconds), True)):
+        candidate = fit_quickly(rows, label=LABELS, epochs=10)
+        verdict = check_safety(candidate, champion, holdout, PromotionRulesConfig(confidence=0.05), adds_class=True)
+        assert verdict.score.champion == pytest.approx(expected, rel=1e-4)
+        assert (verdict.score.challenger > 1, bool(verdict.reasons)) == (is_worse, is_worse)
