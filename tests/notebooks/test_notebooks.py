@@ -34,7 +34,9 @@ def run(name: str, folder: Path, more: str = "") -> None:
     )
 
 
-@pytest.mark.parametrize("name", ["first-model", "images", "modes", "pretrained", "retraining", "sequence", "text"])
+@pytest.mark.parametrize(
+    "name", ["events", "first-model", "images", "modes", "pretrained", "retraining", "sequence", "text"]
+)
 def test_a_notebook_runs_as_it_stands(tmp_path: Path, name: str) -> None:
     run(f"{name}.ipynb", tmp_path)
 
