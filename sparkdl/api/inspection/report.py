@@ -68,6 +68,9 @@ class ModelReport:
         files = resolve_output_filesystem(path)
         write_file(files, path, self.html.encode(), is_report, overwrite=overwrite, option="overwrite=True")
 
+    def __repr__(self) -> str:
+        return "<ModelReport: display it in a notebook, or call save(path)>"
+
     def _repr_html_(self) -> str:
         return f'<iframe srcdoc="{html.escape(self.html)}" style="width:100%;height:640px;border:0"></iframe>'
 

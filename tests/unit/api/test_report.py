@@ -92,3 +92,9 @@ def test_report_from_a_newer_release_is_rejected(model: sparkdl.TrainedModel) ->
 def test_empty_data_is_rejected(model: sparkdl.TrainedModel) -> None:
     with pytest.raises(DataError, match="no rows"):
         model.report(pq.read_table(WINE).slice(0, 0))
+
+
+def test_a_report_prints_as_one_line_without_its_rows(model: sparkdl.TrainedModel) -> None:
+    text = repr(model.report(WINE))
+    assert "save(" in text
+    assert len(text) < 120
