@@ -29,7 +29,7 @@ from sparkdl.nn.operators.registry import Run, register
 from sparkdl.ops import winograd
 from sparkdl.ops.activation import FUSED_ACTIVATIONS
 from sparkdl.ops.algorithms import LARGE_KERNEL, MIN_WINOGRAD_CHANNELS
-from sparkdl.ops.conv import DEPTHWISE_CHANNELS, POINTWISE
+from sparkdl.ops.conv import POINTWISE
 from sparkdl.ops.depthwise import depthwise_conv2d
 from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue, convolve_packed, pack_columns
 from sparkdl.ops.int8 import Int8Matrix
@@ -37,6 +37,7 @@ from sparkdl.ops.int8_conv import conv2d_int8
 from sparkdl.ops.window import Window
 
 MIN_PACKED_FILTERS = 8  # per group; with fewer, other algorithms fill their vectors with several pixels or groups
+MIN_DEPTHWISE_CHANNELS = 4
 # The activations of epilogues, by operator with its further arguments, or by layer.
 ACTIVATIONS: dict[str, tuple[Any, ...]] = {
     "relu": (("relu",), ("relu_into",), ReLU(), _ReLUInPlace(), _ReLUInPlace(True)),
@@ -169,7 +170,7 @@ def _choose_kernel(product: _Product) -> str:
     if conv is None:
         return "packed"
     kh, kw, channels, filters = W.shape
-    if channels == 1 and filters == conv.groups >= DEPTHWISE_CHANNELS:
+    if channels == 1 and filters == conv.groups >= MIN_DEPTHWISE_CHANNELS:
         return "depthwise" if product.activation in FUSED_ACTIVATIONS else "layer"
     win = conv._build_sliding_window((1, 1, conv.groups))
     has_winograd = winograd.supports_convolution(win, conv.groups) and min(channels, filters) >= MIN_WINOGRAD_CHANNELS

@@ -2,17 +2,19 @@
 
 A band of image rows is copied into planes, one per SIMD vector of channels, with columns of zeros as padding.
 Register tiles then slide along the planes without bounds checks. The last vector overlaps the one before it, so it
-needs no mask. Images of very few columns do not repay that copy, and are read in place.
+needs no mask. With fewer channels than lanes, a stored vector spills into the next pixels, which are written later.
+Images of very few columns do not repay that copy, and are read in place.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 from typing import Any
 
 import numpy as np
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import Index1, Index2, Real1, inline, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES, has_avx512
 from sparkdl.compiled.kernels import Real3, Real4
@@ -41,10 +43,10 @@ def depthwise_conv2d(
     x: Array, filters: Array, win: Window, *, bias: Array | None = None, activation: str | None = None
 ) -> Any:
     """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), add the bias and apply the activation."""
-    if not _are_supported(x, filters) or filters.shape[:2] != win.kernel or not can_fuse(x, activation):
+    if not _are_supported(x, filters, min_bytes=1) or filters.shape[:2] != win.kernel or not can_fuse(x, activation):
         return NotImplemented
     size = (x.shape[1], x.shape[2])
-    y = allocate_aligned((len(x), *win.out_size(size), x.shape[3]), x.dtype)
+    y = _allocate_with_slack((len(x), *win.out_size(size), x.shape[3]), x.dtype)
     if _is_narrow(size[1], win):
         _filter_narrow(x, filters[None], size, win, FORWARD, y)
         return activate_in_place(y if bias is None else np.add(y, bias, out=y), activation)
@@ -85,8 +87,13 @@ def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     return dfilters
 
 
-def _are_supported(images: Array, other: Array) -> bool:
-    has_channels = other.shape[-1] == images.shape[3] >= BYTES // images.itemsize
+def _allocate_with_slack(shape: Shape, dtype: Any) -> Array:
+    """Return an uninitialized array after whose end a vector may be read or written."""
+    return allocate_aligned((math.prod(shape) + BYTES,), dtype)[:-BYTES].reshape(shape)
+
+
+def _are_supported(images: Array, other: Array, min_bytes: int = BYTES) -> bool:
+    has_channels = other.shape[-1] == images.shape[3] >= min_bytes // images.itemsize
     return supports_dtypes(images, other) and has_channels and images.size > 0 and other.size > 0
 
 
@@ -102,6 +109,8 @@ def _filter_images(
     planes = _allocate_planes(x, win, columns, y.shape[2])
     bias = np.zeros(x.shape[3], x.dtype) if bias is None else np.ascontiguousarray(bias, x.dtype)
     x, filters = map(np.ascontiguousarray, (x, filters))
+    if x.shape[3] < planes.shape[3]:  # whole vectors are read
+        filters, bias = (np.append(a, planes[0, 0, 0])[: a.size].reshape(a.shape) for a in (filters, bias))
     kind = FUSED_ACTIVATIONS.index(activation)
     _apply_filters(x, filters, bias, kind, rows, np.array(columns, np.int64), planes, y)
 
@@ -162,7 +171,7 @@ def _copy_rows(x: Any, image: int, first: int, stop: int, top: int, columns: Any
                 target = get_pointer(planes) + ((h - top) * plane_width + column) * lanes
                 for v in range(vectors):
                     prefetch(source + (v * lanes + AHEAD))
-                    values = load_vector(source + min(v * lanes, c - lanes))
+                    values = load_vector(source, c) if c < lanes else load_vector(source + min(v * lanes, c - lanes))
                     store_vector(target + v * plane_height * plane_width * lanes, values)
 
 
@@ -188,7 +197,7 @@ def _apply_filters(
                 copied = max(copied, stop)
             target = get_pointer(y) + (image * out_height + h) * out_width * c
             for v in range(vectors):
-                k = min(v * lanes, c - lanes)
+                k = max(0, min(v * lanes, c - lanes))
                 start = (v * plane_height + first - top) * pitch
                 pixels = (get_pointer(planes), start, columns[2] * lanes, step * pitch, columns[3] * lanes)
                 adjacent = (get_pointer(planes), start, lanes, step * pitch, lanes)

@@ -298,3 +298,17 @@ def test_a_long_and_narrow_weight_gradient_is_the_product():
     total = np.ones((50, 3), np.float32)
     add_product_to_gradient(total, x.T, dy)
     np.testing.assert_allclose(total, 1 + x.T.astype(np.float64) @ dy, atol=1e-3)
+
+
+@pytest.mark.parametrize("channels", [1, 4, 7, 12])
+@pytest.mark.parametrize(("side", "stride"), [(3, 1), (3, 2), (5, 1)])
+def test_depthwise_vectors_that_spill_into_the_next_pixels_are_overwritten(channels, side, stride):
+    rng = np.random.default_rng(0)
+    shapes = (2, 8, 23, channels), (side, side, channels), channels
+    x, filters, bias = (rng.standard_normal(shape, np.float32) for shape in shapes)
+    win = nn.Conv2D(channels, side, stride, padding="same")._build_sliding_window(x.shape[1:])
+    results = []
+    for is_compiled in (False, True):
+        with use_compiled_kernels(is_compiled):
+            results.append(depthwise.depthwise_conv2d(x, filters, win, bias=bias, activation="relu"))
+    np.testing.assert_allclose(*results, atol=1e-4)
