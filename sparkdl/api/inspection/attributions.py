@@ -24,8 +24,10 @@ from sparkdl._base.text import format_suggestion, format_table
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
+from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.api.inspection.explained_rows import MAX_REMOVED_EVENTS, ExplainedRows
 from sparkdl.api.inspection.explanation_views import Section, plot_explanation, tabulate_explanation
+from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.data import DataInfo, Events
 from sparkdl.data.info import get_statistics
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -181,7 +183,9 @@ class Explainer:
     def explain_rows(self, scorer: Scorer, rows: Iterable[pa.RecordBatch] | Array) -> Attributions:
         """Explain raw rows, and keep them for the tables and charts."""
         kept = rows if isinstance(rows, np.ndarray) else list(rows)
-        result = scorer.apply_to_preprocessed_rows(partial(self.explain, scorer), kept)
+        count = len(kept) if isinstance(kept, np.ndarray) else sum(map(len, kept))
+        with use_numpy_if(count < find_row_limit(scorer, self.ranks.size)):
+            result = scorer.apply_to_preprocessed_rows(partial(self.explain, scorer), kept)
         explained = ExplainedRows(scorer, kept, self.features, self.reference, self.output)
         return Attributions(tuple(self.features), result[:, :-1], result[:, -1], explained)
 

@@ -193,3 +193,11 @@ def test_a_small_file_is_evaluated_with_numpy(calls, table_model, tmp_path, monk
     monkeypatch.setattr(small_files, "MAX_ROWS", 600)
     assert table_model.evaluate(path)["loss"] == pytest.approx(small["loss"], rel=1e-4)
     assert calls
+
+
+def test_a_few_rows_are_explained_with_numpy(calls, table_model, monkeypatch):
+    small = table_model.explain(make_table(50))
+    assert not calls
+    monkeypatch.setattr(small_files, "MAX_ROWS", 50)
+    np.testing.assert_allclose(table_model.explain(make_table(50)).values, small.values, atol=1e-5)
+    assert calls
