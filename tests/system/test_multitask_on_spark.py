@@ -9,6 +9,11 @@ import pytest
 from sparkdl._base.versions import create_dataframe
 from sparkdl.config import from_dict
 from sparkdl.lake import Registry, ServedModel, monitor, retrain, score_partition
+from sparkdl.lake.monitoring.alerts import VersionFacts, assess
+from sparkdl.lake.monitoring.measuring import VALUES, measure_rows
+from sparkdl.lake.monitoring.reference import VersionReference, create_label_scorer
+from sparkdl.lake.partitions.rows import PARTITION
+from sparkdl.lake.serving import VERSION
 from sparkdl.ml import NeuralNetworkRegressor
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.mixed_labels import FEATURES, LABELS, SMALL, TARGETS, draw_rows, fit_quickly
@@ -61,7 +66,28 @@ def test_a_lake_is_retrained_scored_and_monitored(spark, tmp_path):
     assert observed.realized == pytest.approx(served.load_production_model()[1].evaluate(days[6])["loss_ratio"], 1e-3)
     assert retrain(config, "8", spark=spark).decision == "promoted"
     assert retrain(config, "9", spark=spark).decision == "promoted"
+    assert Registry.at(tmp_path / "registry", "m").require_production_version().about["evaluation"]["score"]["champion"]
     assert served.load_production_model()[1].targets == (*TARGETS, "plan_trial")
+
+
+def test_a_probability_drifts_beside_a_large_number(spark):
+    model = fit_quickly(ROWS, label=LABELS)
+    config = from_dict({"data": {"train": "rows", "features": FEATURES, "label": LABELS}, "monitor": {"path": "p"}})
+    reference = VersionReference({}, create_label_scorer(model, config), False, None, None)
+    values = np.tile(model.predict(ROWS).astype(np.float64), (9, 1))
+    values[-len(ROWS) :, 0] = 0.999
+    days = np.arange(9).repeat(len(ROWS)).astype(str)
+    rows = pa.table({PARTITION: days, VERSION: ["1"] * len(days), VALUES: values.tolist()})
+    measured = measure_rows(create_dataframe(spark, rows).repartition(2), {"1": reference}, (), ())
+    measured.sort(key=lambda each: each.partition)
+    observed = assess([], measured, {"1": VersionFacts("4", None, {}, [])}, config, int)
+    assert [[alert.kind for alert in each.alerts] for each in observed[-2:]] == [[], ["prediction"]]
+
+
+def test_a_null_label_in_a_late_row_is_masked(spark):
+    rows = pa.Table.from_pandas(draw_rows(1500)[FEATURES].assign(b=lambda rows: rows.b.where(rows.index < 1400)))
+    data = fit_quickly(create_dataframe(spark, rows).coalesce(1), label=["b", "c"]).data
+    assert data.train_rows + data.valid_rows == 1500
 
 
 def test_a_module_learns_labels_of_different_scales():
@@ -72,12 +98,17 @@ def test_a_module_learns_labels_of_different_scales():
     assert max(model.evaluate(rows)[f"loss_ratio/{name}"] for name in LABELS) < 0.5
 
 
-def test_padding_stays_out_of_a_listwise_loss():
+def rank_softly(scores, grades):
+    return -(grades.softmax(1) * scores.squeeze(-1).log_softmax(1)).sum(1).mean()
+
+
+def sum_relative_errors(scores, grades):
+    return ((scores.squeeze(-1) - grades) / grades).abs().sum(1).mean()
+
+
+@pytest.mark.parametrize("listwise", [rank_softly, sum_relative_errors])
+def test_padding_stays_out_of_a_listwise_loss(listwise):
     torch = pytest.importorskip("torch")
-
-    def listwise(scores, grades):
-        return -(grades.softmax(1) * scores.squeeze(-1).log_softmax(1)).sum(1).mean()
-
     rng = np.random.default_rng(0)
     items = [rng.normal(size=(n, 2)).astype("float32") for n in rng.integers(1, 12, 64)]
     rows = pa.table({"items": [x.tolist() for x in items], "grades": [x[:, 0].tolist() for x in items]})

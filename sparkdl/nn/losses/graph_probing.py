@@ -47,9 +47,9 @@ def depends_on_padding(loss: GraphLoss) -> bool:
     """Return whether the loss of lists changes, or fails, if they are padded."""
     length, *rest = infer_joined_shape(loss._graph.inputs[:-1])
     z = np.random.default_rng(0).uniform(min(PROBABILITIES), max(PROBABILITIES), (ROWS, 2 * length, *rest))
-    y = np.indices((ROWS, length)).sum(0) % 2.0
+    binary = np.indices((ROWS, length)).sum(0) % 2.0
 
-    def evaluate(scores: Array) -> float:
+    def evaluate(scores: Array, y: Array) -> float:
         try:
             with use_numpy_in_thread(), np.errstate(all="ignore"):
                 total, weight, _ = loss(scores, y, None)
@@ -57,8 +57,10 @@ def depends_on_padding(loss: GraphLoss) -> bool:
             return math.nan
         return total / (weight or 1)
 
-    plain = evaluate(z[:, :length])
-    return math.isfinite(plain) and not math.isclose(plain, evaluate(z), rel_tol=1e-6)
+    for y in (binary, binary + 1):  # a loss may take the logarithm of its targets, or divide by them
+        if math.isfinite(plain := evaluate(z[:, :length], y)):
+            return not math.isclose(plain, evaluate(z, y), rel_tol=1e-6)
+    return False
 
 
 def _evaluate(loss: GraphLoss, scores: Array, y: Array) -> float:

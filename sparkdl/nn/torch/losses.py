@@ -303,6 +303,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
             )
         is_sum = getattr(function, "reduction", None) == "sum"
         if not value.ndim and not is_large:
+            y = y if has_classes or value.isfinite() else y + 1  # a relative error divides by the targets
             is_sum = is_summed(lambda n: float(call([torch.cat([z] * n) for z in zs], torch.cat([y] * n))))
 
     def compute(zs: Sequence[Any], y: Any) -> tuple[Any, Any]:
@@ -399,4 +400,5 @@ def check_reduction(loss: GraphLoss, z: Array, y: Array) -> None:
 def is_summed(compute_value: Callable[[int], float]) -> bool:
     """Return whether a loss is proportional to the number of copies of a batch. A contrastive one only grows."""
     once = compute_value(1)
-    return bool(once) and all(math.isclose(compute_value(n), n * once, rel_tol=SUM_TOLERANCE) for n in (2, 4))
+    multiples = (math.isclose(compute_value(n), n * once, rel_tol=SUM_TOLERANCE) for n in (2, 4))
+    return 0 < abs(once) < math.inf and all(multiples)
