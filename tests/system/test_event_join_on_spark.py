@@ -12,6 +12,7 @@ import pytest
 from sparkdl import attach_events, config, lake, load
 from sparkdl._base.versions import create_dataframe, to_arrow
 from sparkdl.errors import ConflictError
+from sparkdl.fitting.run import refit
 from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.query import QuerySource
 from tests.support.event_tables import TIME_PAIRS, check_histories, draw_case
@@ -142,3 +143,30 @@ def test_events_that_change_during_the_listing_are_a_conflict(spark, tmp_path, m
     monkeypatch.setattr(QuerySource, "_summarize_partitions", rewrite_afterwards)
     with closing(open_source(spark, config.load(job).lake)) as source, pytest.raises(ConflictError, match="orders"):
         source.list_partitions("2024-03-03")
+
+
+@pytest.mark.parametrize("policy", ["adaptive", "holdout"])
+def test_the_gap_applies_on_spark_and_in_retraining(spark, tmp_path, monkeypatch, policy):
+    stages = []
+    combine = refit.combine_stages
+    monkeypatch.setattr(refit, "combine_stages", lambda *models: stages.extend(models) or combine(*models))
+    x = np.random.default_rng(0).random(12 * 80)
+    rows = pa.table({"day": np.datetime64("2024-03-01") + np.arange(12).repeat(80), "x": x, "y": 2 * x})
+    pq.write_to_dataset(rows, tmp_path / "lake", partition_cols=["day"])
+    sections = {
+        "data": {"features": ["x"], "label": "y", "task": "regression", "valid_time": "day", "valid_gap": 2},
+        "model": {"name": "tabular", "hidden": 16, "members": 2, "bags": 1},
+        "training": {"workers": 1, "epochs": 3},
+        "window": {"policy": policy},
+        "evaluation": {"margin": 100.0},
+        "lake": {"path": "lake", "partition": "day"},
+        "registry": {"path": "registry", "name": "m"},
+    }
+    job = config.from_dict(sections, folder=str(tmp_path))
+    registry = lake.Registry.at(tmp_path / "registry", "m")
+    for day in (11, 12):
+        assert lake.retrain(job, f"2024-03-{day}", spark=spark).decision == "promoted"
+        trained = registry.read_manifest(registry.require_production_version()).partition_values
+        assert trained[-1] <= f"2024-03-{day - 2:02}"
+    first, final = (each.data for each in stages[:2])
+    assert first.train_rows + first.valid_rows < final.train_rows
