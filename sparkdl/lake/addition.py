@@ -133,8 +133,10 @@ def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
     # Earlier findings stay, because some of them need a model to be repeated.
     registry.update_quarantine((), [entry for entry in entries if entry not in status.quarantine])
     # Nothing shows which state of a partition the model has learned, or that it has left out any row.
-    partitions = tuple(p._replace(is_outdated=True) for p in selection.manifest.partitions)
-    manifest = replace(selection.manifest, partitions=partitions, splits={})
+    # It may also have learned the partitions that a run leaves for later because of `lake.label_delay`.
+    unread = {*selection.listing.partition_values} - {*selection.manifest.partition_values} - selection.skipped
+    learned = selection.manifest.with_partitions(selection.listing, unread)
+    manifest = replace(learned, partitions=tuple(p._replace(is_outdated=True) for p in learned.partitions), splits={})
 
     def write_files(folder: str) -> None:
         model.save(posixpath.join(folder, "model"))

@@ -78,3 +78,12 @@ def test_added_version_is_scored_monitored_retrained_rolled_back_and_erased(spar
     erased = erase("job.toml", confirm=True, accept_worse=True, spark=spark)
     assert erased.versions == ("000001", "000002", "000003")
     assert erase("job.toml", spark=spark).versions == ()
+
+
+def test_added_version_may_have_learned_partitions_whose_labels_are_incomplete(spark, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = sparkdl.fit(pd.concat([write_day(number) for number in (1, 2, 3)]), "mlp", label="y", epochs=1)
+    Path("job.toml").write_text(model.settings.to_toml() + SECTIONS.format(policy="holdout"))
+    add_version(load("job.toml", ["lake.label_delay=1"]), model, as_of="3", spark=spark)
+    registry = Registry.at(str(tmp_path / "registry"), "m")
+    assert registry.read_manifest(registry.version(1)).partition_values == ("1", "2", "3")
