@@ -315,7 +315,7 @@ def test_examples_are_made_once_wherever_labelled_rows_are_read(monkeypatch, tmp
     monkeypatch.setattr(DoubledRating, "make_examples", lambda self, data, spec: calls.append(len(data)) or data[:7])
     assert fitted.report(rows).fits[0]["evaluation"]["rows"] == 7
     assert fitted.evaluate(rows, workers=1)["mae"] == pytest.approx(fitted.importance(rows, workers=1).score)
-    assert calls == [50, 50, 50]
+    assert calls == [50] * 5  # the report's metrics, keys and sample each start from the given rows
     config = make_retraining_config("doubled_rating", tmp_path)
     registry = Registry.at(config.registry.path, config.registry.name)
     assert run_night(config, registry, Tables({1: rows, 2: rows}), 2).record["evaluation"]["score"]["rows"] == 7

@@ -72,7 +72,7 @@ def apply_to_image(layer: nn.Layer) -> Any:
 
 
 def attend_to_list(length: int) -> Any:
-    rows = ROWS[:2].append_column("list", pa.array([["a", "b"]] * 2))
+    rows = ROWS[:2].append_column("list", pa.array([["a", "b"] * (length // 2)] * 2))
     spec = sparkdl.DataSpec("list", "y", columns={"list": {"kind": "categories", "length": length}})
     return sparkdl.fit(rows, "list_transformer", spec, **QUICK)
 

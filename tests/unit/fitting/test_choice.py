@@ -163,7 +163,7 @@ def test_only_rarely_lit_pixels_share_one_scale(width):
     [
         ({"id": IDS, "file": [f"{i}.wav" for i in IDS]}, None, "names of files; column 'file'"),
         ({"file": [f"absent{i}.png" for i in IDS]}, "cnn", "names of files; column 'file'"),
-        ({"user": IDS, "steps": [[{"x": 1.0, "t": i}] for i in IDS]}, None, "are keys: user"),
+        ({"user": IDS, "steps": [[[{"x": 1.0, "t": i}]] for i in IDS]}, None, "are keys: user"),
         ({"x": PHOTOS, "y": PHOTOS}, "cnn", "one class per image; got the masks 'y'"),
         ({"a": PRICES, "b": PRICES}, "cnn", "cnn takes images; got the plain columns a, b"),
         ({"a": TOKENS, "b": RECORDINGS}, "lstm_classifier", "one column of lists or sentences; got a, b"),
