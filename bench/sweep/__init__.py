@@ -1,0 +1,1 @@
+"""Ordinary uses, each beside the tool that a user would pick instead."""
