@@ -21,12 +21,20 @@ from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.model import TrainedModel
+from sparkdl.data import Events
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, InvalidRowError, MissingDependencyError, SparkdlError
 from sparkdl.nn.losses.graph import has_choices
 from sparkdl.serve.protocol import Query, Row
-from sparkdl.serve.rows import add_rows_with_other_fields, require_fields, score_readable_rows, to_text, unify_types
+from sparkdl.serve.rows import (
+    add_rows_with_other_fields,
+    require_event_fields,
+    require_fields,
+    score_readable_rows,
+    to_text,
+    unify_types,
+)
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import to_list_column
 from sparkdl.tasks.history import HistoryTask
@@ -179,6 +187,9 @@ class LoadedModel:
         rows = self._match_names(rows)
         if not self._allows_omitted:
             require_fields(rows, self.columns)
+            for name, kind in self.model.data.spec.columns.items():
+                if isinstance(kind, Events):
+                    require_event_fields(rows, name, kind.fields)
         nulls = dict.fromkeys(self.columns)
         return [nulls | row for row in rows]
 

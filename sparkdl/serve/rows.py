@@ -32,6 +32,13 @@ def require_fields(rows: Sequence[Row], columns: Sequence[str], remedy: str = NU
             raise DataError(f"{e} {remedy}") from None
 
 
+def require_event_fields(rows: Sequence[Row], column: str, fields: Sequence[str]) -> None:
+    """Raise DataError if the rows have events, and all of them omit a field."""
+    sent = {name for row in rows for name in _merge_structs(row.get(column))}
+    if sent and (absent := [name for name in fields if sent.isdisjoint((name, name.partition(".")[0]))]):
+        raise DataError(f"All events in column {column!r} omit the field {absent[0]!r}. Add it. {NULL_REMEDY}")
+
+
 def add_rows_with_other_fields(sample: list[Row], rows: list[Row]) -> list[Row]:
     """Extend a sample of `rows`, so that it lacks a column of any model only if they all do."""
     if len(sample) == len(rows):
@@ -46,8 +53,14 @@ def add_rows_with_other_fields(sample: list[Row], rows: list[Row]) -> list[Row]:
 
 
 def _list_fields(row: Row, depth: int = 4) -> list[str]:
-    structs = [name for name, value in row.items() if isinstance(value, dict) and depth]
-    return [*row, *(f"{name}.{field}" for name in structs for field in _list_fields(row[name], depth - 1))]
+    structs = {name: struct for name, value in row.items() if depth and (struct := _merge_structs(value))}
+    return [*row, *(f"{name}.{field}" for name in structs for field in _list_fields(structs[name], depth - 1))]
+
+
+def _merge_structs(value: Any) -> Row:
+    """Return the fields of a struct, or those of all structs in a list. Other values have none."""
+    structs = value if isinstance(value, list) and value and isinstance(value[0], dict | None) else [value]
+    return {name: field for each in structs if isinstance(each, dict) for name, field in each.items()}
 
 
 def unify_types(rows: list[Row], columns: Sequence[str]) -> list[Row]:

@@ -25,7 +25,7 @@ from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.api.inference.small_files import find_row_limit
-from sparkdl.api.inspection.explained_rows import MAX_REMOVED_EVENTS, ExplainedRows
+from sparkdl.api.inspection.explained_rows import MAX_REMOVED_EVENTS, ExplainedRows, list_output_owners
 from sparkdl.api.inspection.explanation_views import Section, plot_explanation, tabulate_explanation
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.data import DataInfo, Events
@@ -284,8 +284,11 @@ def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | 
     for index, name in enumerate(names):
         if target is not None and (name == target or str(name) == target):
             return index
+    if (owners := [label for label, _ in list_output_owners(scorer)]).count(str(target)) == 1:
+        return owners.index(str(target))
     listed = ", ".join(map(repr, names[:10])) + (", ..." if len(names) > 10 else "")
-    raise ConfigError(f"The attribution target must be one of {listed}; got {target!r}.")
+    fix = " Pass it as `target`, or to the server as params.explain." * (target is None)
+    raise ConfigError(f"The attribution target must be one of {listed}; got {target!r}.{fix}")
 
 
 def _choose_typical_values(info: DataInfo, names: list[str]) -> dict[str, Any]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.data.io.quantities import SECONDS
 from sparkdl.data.names import match_batch
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
@@ -23,6 +25,13 @@ from sparkdl.data.tabular.kept_events import select_events, store_events
 MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.
 MAX_LISTED_EVENTS = 5
 MIN_EVENT_SHARE = 0.01  # of the largest effect in the history
+
+
+def list_output_owners(scorer: Scorer) -> list[tuple[str, Label]]:
+    """Return the label and the class of each output among labels of different kinds. A number repeats its label."""
+    spec = scorer.data.spec
+    classes = {name: spec.label_classes.get(name) or (name,) for name in spec.label_columns if spec.label_tasks}
+    return [(name, each) for name, own in classes.items() for each in (own[1:] if len(own) == 2 else own)]
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,7 +53,7 @@ class ExplainedRows:
         y = scorer.predict_preprocessed(x).ravel()
         output = int(y.argmax()) if self.output is None else self.output
         features = {
-            name: {"name": name, "value": value, "typical": self.reference[name], "effect": float(effect)}
+            name: {"name": name, "value": value, "typical": self._read_typical(name, value), "effect": float(effect)}
             for name, value, effect in zip(self.features, self._read_values(row), attributions, strict=True)
         }
         for encoder in list_event_encoders(scorer.data.preprocess):
@@ -52,17 +61,27 @@ class ExplainedRows:
         target = scorer.output_labels[-len(y) :][output]
         is_named = scorer.predicts_probabilities or isinstance(target, str) or len(y) > 1
         labels = scorer.data.spec.label_columns
-        # Among several labels of different kinds, an output is named after its label, or after its label and class.
-        tasks = scorer.data.spec.label_tasks
-        is_class = bool(tasks) and tasks.get(str(target)) != "regression"
+        label = target if target in labels else ", ".join(labels) or "score"
+        if owners := list_output_owners(scorer):
+            label, target = owners[output]
+        is_class = bool(owners) and scorer.data.spec.label_tasks[str(label)] != "regression"
         return {
-            "label": target if is_class or target in labels else ", ".join(labels) or "score",
+            "label": label,
             "target": target if is_named else None,
             "is_probability": scorer.predicts_probabilities or is_class,
             "prediction": float(baseline + attributions.sum()),
             "baseline": float(baseline),
             "features": sorted(features.values(), key=lambda feature: -abs(feature["effect"])),
         }
+
+    def _read_typical(self, name: str, value: Any) -> Any:
+        """Return a feature's value in the baseline row. The model holds a duration as a number of its unit."""
+        typical, fitted = self.reference[name], self.scorer.data.preprocess
+        columns = fitted.columns if isinstance(fitted, TableEncoder) else ()
+        unit = next((getattr(column.kind, "unit", "") for column in columns if column.name == name), "")
+        if unit in SECONDS and isinstance(typical, float) and not isinstance(value, int | float):
+            return timedelta(seconds=typical * SECONDS[unit])
+        return typical
 
     def _select_row(self, index: int) -> Array | pa.RecordBatch:
         if isinstance(self.rows, np.ndarray):

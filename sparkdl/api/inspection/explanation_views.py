@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 MAX_FEATURES = 10
 MAX_CELL_CHARS = 40
+ROUNDING = 1e-6  # of a float32 prediction, relative to its size
 RAISES, LOWERS = "#d9771c", "#3b8bdb"
 
 
@@ -31,7 +32,7 @@ def tabulate_explanation(row: Mapping[str, Any] | None, index: int) -> list[Sect
     """Build a table of the features with the largest effects, and one for each history with events that mattered."""
     if row is None:
         return [Section(f"Row {index} is invalid, and was skipped.", [], [], [])]
-    build = partial(_build_section, row["is_probability"])
+    build = partial(_build_section, row)
     shown, others = row["features"][:MAX_FEATURES], row["features"][MAX_FEATURES:]
     cells = [[_format_value(each["name"]), *_format_comparison(each)] for each in shown]
     labels = [f"{name}: {value} (typical: {typical})" for name, value, typical in cells]
@@ -52,9 +53,14 @@ def tabulate_explanation(row: Mapping[str, Any] | None, index: int) -> list[Sect
 
 
 def _build_section(
-    is_probability: bool, title: str, header: list[str], cells: list[list[str]], effects: list[float], labels: list[str]
+    row: Mapping[str, Any],
+    title: str,
+    header: list[str],
+    cells: list[list[str]],
+    effects: list[float],
+    labels: list[str],
 ) -> Section:
-    body = [[*row, _format_effect(effect, is_probability)] for row, effect in zip(cells, effects, strict=True)]
+    body = [[*line, _format_effect(effect, row)] for line, effect in zip(cells, effects, strict=True)]
     return Section(title, [[*header, "effect"], *body], effects, labels)
 
 
@@ -104,9 +110,10 @@ def _format_comparison(feature: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _format_effect(effect: float, is_probability: bool) -> str:
-    if not is_probability:
-        return "+" * (effect > 0) + _format_value(effect)
+def _format_effect(effect: float, row: Mapping[str, Any]) -> str:
+    if not row["is_probability"]:
+        is_noise = abs(effect) <= ROUNDING * max(abs(row["prediction"]), abs(row["baseline"]))
+        return "about 0" if is_noise else "+" * (effect > 0) + _format_value(effect)
     return f"{100 * effect:+.1f} points" if round(100 * effect, 1) else "about 0"
 
 

@@ -44,6 +44,7 @@ def store_events(
     kind: Events, name: str, fields: Mapping[str, pa.Array], starts: Array, rows: pa.RecordBatch, missing: Markers
 ) -> Array:
     """Return the stored histories (N,) that `rows` would have with other events, split at `starts` (N + 1,)."""
+    fields = fields or {POSITION: pa.nulls(starts[-1])}  # a struct without fields has no length
     lists = pa.LargeListArray.from_arrays(starts, pa.StructArray.from_arrays(list(fields.values()), list(fields)))
     others = [decode_arrow_encodings(rows.column(each)) for each in kind.row_columns]
     values = pa.StructArray.from_arrays([lists, *others], [name, *kind.row_columns])

@@ -1,12 +1,13 @@
 """Explanations as tables, charts and replies of the server."""
 
 import json
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
+import sparkdl
 from sparkdl import nn
 from sparkdl.errors import ConfigError, DataError
 from tests.support.event_rows import NOW, make_order, train_model
@@ -68,6 +69,27 @@ def test_values_stand_beside_the_typical_ones_in_every_form_of_input():
         why.describe(4)
 
 
+def test_events_without_any_known_field_are_explained():
+    rows = pa.Table.from_pylist([{"orders": [{"amount": i}], "y": i / 3} for i in range(60)])
+    model = sparkdl.fit(rows, label="y", epochs=1, workers=1)
+    assert model.explain([{"orders": [{"other": 1}]}]).describe()["features"][0]["value"] == 1
+
+
+def test_one_of_several_labels_is_explained_by_its_name_with_readable_values():
+    rows = make_rows(60)[["x", "amount"]].assign(
+        wait=timedelta(hours=2) * (1 + np.arange(60) % 3), churn=["no", "yes"] * 30, plan=list("abc") * 20
+    )
+    model = sparkdl.fit(rows, label=["churn", "plan", "amount"], epochs=1, workers=1)
+    assert "churn = yes has a probability" in str(model.explain(rows[:1], target="churn"))
+    assert "plan = b has a probability" in str(model.explain(rows[:1], target="plan_b"))
+    with pytest.raises(ConfigError, match=r"'plan_c', 'amount'; got None\. Pass it as"):
+        model.explain(rows[:1])
+    why = model.explain(rows[1:2], target="amount")
+    assert {each["name"]: each["typical"] for each in why.describe()["features"]}["wait"] == timedelta(hours=4)
+    why.values[0] = [0.5, 1e-9]
+    assert "about 0" in str(why)
+
+
 def request(model, rows, **params):
     pytest.importorskip("starlette")
     from sparkdl.serve.app import Limits, ScoringApp
@@ -92,3 +114,11 @@ def test_the_server_explains_a_few_rows_on_request():
         request(model, [ROW] * 33, explain=True)
     with pytest.raises(DataError, match="must be true"):
         request(model, [ROW], explain=[1])
+
+
+def test_the_server_rejects_events_that_all_omit_a_field():
+    order = {name: value for name, value in DECISIVE.items() if name != "returned"}
+    with pytest.raises(DataError, match=r"'orders' omit the field 'returned'.*Send null"):
+        request(train_model(), [{**ROW, "orders": [None, order]}, {**ROW, "orders": []}])
+    for orders in ([], None, [None], [order, DECISIVE], [{**order, "returned": None}]):
+        assert len(request(train_model(), [{**ROW, "orders": orders}])["predictions"]) == 1
