@@ -118,7 +118,7 @@ class _Probes:
         terms = keys.targets.weigh(targets, w)
         prior = terms[:, 1:].sum(axis=0) / (terms[:, 0].sum() or 1.0)
         scale = np.sqrt(terms[:, :1])
-        linear = scale * np.column_stack([np.ones(len(x)), x[:, numbers]])
+        linear = scale * np.column_stack([np.ones(len(x)), x[:, numbers].astype(np.float64)])
         linear /= np.sqrt(np.square(linear).mean(axis=0)).clip(min=1.0)  # so that RIDGE also suits unscaled numbers
         own = terms * (split == "train")
         wanted = _halve_folds(keys.read_keys(x), swaps=True)

@@ -130,7 +130,7 @@ def add_later_metrics(
 
 
 def _can_backtest(planned: FitSpec) -> bool:
-    is_small = planned.model.layout.size <= MAX_PARAMETERS
+    is_small = planned.model.layout.size <= MAX_PARAMETERS and planned.info.max_batch_rows is None
     return is_small and planned.teacher is None and find_ordering_time(planned.info) is not None
 
 

@@ -221,16 +221,17 @@ def _choose_targets(info: DataInfo, y: Array, w: Array) -> Targets:
 
 def _list_numeric_inputs(info: DataInfo) -> Array:
     assert isinstance(info.shape, Inputs)
-    is_numeric = [not part.size for part in info.shape.parts for _ in range(part.width)]
+    is_numeric = [not (part.size or part.sparse) for part in info.shape.parts for _ in range(part.width)]
     return np.flatnonzero(is_numeric)[:MAX_BASELINE_INPUTS]
 
 
 def _fit_baseline(info: DataInfo, x: Array, targets: Array) -> Baseline:
     """Fit a linear model of the targets (N, C) on the numeric inputs of x (N, width)."""
     columns = _list_numeric_inputs(info)
-    coefficients = np.linalg.lstsq(np.column_stack([x[:, columns], np.ones(len(x))]), targets, rcond=None)[0]
+    inputs = np.column_stack([x[:, columns], np.ones(len(x))]).astype(np.float64)
+    coefficients = np.linalg.lstsq(inputs, targets, rcond=None)[0]
     return partial(_predict_linearly, columns, coefficients, targets.max(axis=0))
 
 
 def _predict_linearly(columns: Array, coefficients: Array, highest: Array, x: Array) -> Array:
-    return np.asarray((x[:, columns] @ coefficients[:-1] + coefficients[-1]).clip(0, highest))
+    return np.asarray((x[:, columns].astype(np.float64) @ coefficients[:-1] + coefficients[-1]).clip(0, highest))

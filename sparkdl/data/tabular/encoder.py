@@ -24,6 +24,7 @@ from sparkdl.data.tabular.features import feature_from_json, feature_to_json
 from sparkdl.data.tabular.frequencies import Frequencies, summarize_frequencies
 from sparkdl.data.tabular.kinds.base import Feature, Kind, TableColumn, UnusedCompanion
 from sparkdl.data.tabular.kinds.categories import Category, CategoryFeatureEncoder
+from sparkdl.data.tabular.kinds.events import Events
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.stats import TableStats
@@ -193,18 +194,21 @@ class TableEncoder:
         Returns:
             A matrix (N, width) with the encoded columns side by side.
         """
-        if self._has_variable_length_columns:
-            return self._encode_variable_length_rows(x)
-        x = x.view(self._structured_row_dtype)
-        encoded = np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
+        records = self._view_records(x)
+        values = {}
+        if self._has_variable_length_columns:  # without the field "payload", their values are missing
+            payloads = x["payload"] if x.dtype.hasobject else np.full(len(x), b"", object)
+            values = split_row_bytes_by_column(self.columns, records, payloads)
+        parts = [f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)]
+        encoded = np.concatenate(parts, axis=1)
         if self.statistics is None:
             return encoded
-        return self.statistics.append(encoded, self._encode_keys(x, out_of_fold))
+        return self.statistics.append(encoded, self._encode_keys(records, out_of_fold))
 
     def _encode_keys(self, x: Array, out_of_fold: bool) -> Array:
         """Return the folds and the keys (1 + J, N) that the target statistics give stored rows (N,)."""
         assert self.statistics is not None
-        x = x.view(self._structured_row_dtype)
+        x = self._view_records(x)
         stored = {column.name: x[f"f{i}"] for i, column in enumerate(self.columns)}
         keys = {name: vocabulary.encode(stored[name]) for name, vocabulary in self.statistics.vocabularies.items()}
         hashes = hash_rows(np.ascontiguousarray(x).reshape(-1, 1).view(np.uint8)) if out_of_fold else None
@@ -251,16 +255,14 @@ class TableEncoder:
                 bounds[name] = replace(kind, amounts=cast(Category, self.column_kinds[name]).amounts)
         return {**self.column_kinds, **bounds}
 
-    def _encode_variable_length_rows(self, x: Array) -> Array:
-        """Encode tabular rows that have text, image or sparse vector columns as a network input matrix.
+    def _view_records(self, x: Array) -> Array:
+        """Return the fixed-size part (N,) of stored rows as a structured array."""
+        return (x["record"].copy() if x.dtype.hasobject else x).view(self._structured_row_dtype)
 
-        If `x` lacks the "payload" field with the bytes of these columns, their values are treated as missing.
-        """
-        attached = x.dtype.hasobject
-        records = (x["record"].copy() if attached else x).view(self._structured_row_dtype)
-        payloads = x["payload"] if attached else np.full(len(x), b"", object)
-        values = split_row_bytes_by_column(self.columns, records, payloads)
-        return np.concatenate([f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)], axis=1)
+    @property
+    def has_unstructured_columns(self) -> bool:
+        """Whether a column holds text, images, sparse vectors or tensors of varying size."""
+        return any(column.is_variable_length and not isinstance(column.kind, Events) for column in self.columns)
 
     @cached_property
     def _has_variable_length_columns(self) -> bool:

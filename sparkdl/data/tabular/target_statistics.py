@@ -166,12 +166,12 @@ class TargetStatistics:
 
     def read_keys(self, x: Array) -> Array:
         """Return the folds and the keys (1 + J, N) of encoded rows x (N, width)."""
-        scaled = x[:, -self.input_spec.width :][:, : self._key_width].T
+        scaled = x[:, -self.input_spec.width :][:, : self._key_width].T.astype(np.float64)
         return np.ascontiguousarray(np.rint(scaled / KEY_SCALE), np.int64)
 
     def find_unseen(self, x: Array, name: str) -> Array:
         """Return a mask (N,) of the encoded rows x (N, width) whose value in one categorical column has no key."""
-        return np.asarray(np.rint(x[:, dict(self.key_positions)[name]] / KEY_SCALE) == UNSEEN)
+        return np.asarray(np.rint(x[:, dict(self.key_positions)[name]].astype(np.float64) / KEY_SCALE) == UNSEEN)
 
     def hide(self, x: Array, name: str, rows: Array) -> None:
         """Give some rows of x (N, width) the statistics of an unseen category or a later time, in place."""

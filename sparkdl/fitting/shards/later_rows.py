@@ -33,7 +33,7 @@ def mark_later_rows(shards: Shards, backend: Backend, start: StartingPoint, is_d
         return
     task = get_task(info)
     has_input = info.train_rows >= MIN_ROWS if start.is_from_scratch else count_unfilled_inputs(info, start) == 1
-    if not has_input or info.max_batch_rows is not None or not task.needs_label:
+    if not has_input or encoder.has_unstructured_columns or not task.needs_label:
         return
     if task.build_network(info) is None and (chosen := _choose_time(encoder, shards, backend)) is not None:
         features = tuple(replace(chosen, marks_later=True) if each is chosen else each for each in encoder.features)

@@ -141,7 +141,7 @@ def _needs_statistics(info: DataInfo, encoder: TableEncoder, start: StartingPoin
                 "false, or train from scratch: without weights, or in retraining with --from-scratch."
             )
         return False
-    if not _has_one_label(info) or any(column.is_variable_length for column in encoder.columns):
+    if not _has_one_label(info) or encoder.has_unstructured_columns:
         if spec.target_statistics and encoder.value_counts:
             raise ConfigError(
                 "data.target_statistics needs a classification or regression with one label, and no text, image or "
@@ -156,10 +156,13 @@ def count_unfilled_inputs(info: DataInfo, start: StartingPoint) -> int:
     if start.weights is None or start.known is not None:
         return 0
     shapes = {name.partition("sequential_0/")[2] or name: t.shape for name, t in start.weights.tensors.items()}
-    own = {name: shape for name, shape in shapes.items() if name.startswith("table_embedding_0/")}
-    embedded = sum(shape[1] for name, shape in own.items() if name.endswith("/E"))
-    embedded += math.prod(own.get("table_embedding_0/numbers/v", (0,)))
-    passed = sum(part.width for part in getattr(info.shape, "parts", ()) if not (part.size or part.bins))
+    own = {name: shape for name, shape in shapes.items() if name.startswith(("table_embedding_0/", "graph_0/"))}
+    embedded = sum(shape[1] for name, shape in own.items() if name.endswith("/E") and "table_embedding_" in name)
+    embedded += sum(math.prod(shape) for name, shape in own.items() if name.endswith("/numbers/v"))
+    for layer in (name.removesuffix("/rates") for name in own if name.endswith("_events/rates")):
+        embedded += shapes[f"{layer}/rates"][1] * (shapes[f"{layer}/U"][1] + 1)
+    parts = getattr(info.shape, "parts", ())
+    passed = sum(part.width for part in parts if not (part.size or part.bins or part.sparse))
     return int(shapes.get("members_1/r", (0,))[-1] - embedded - passed)
 
 

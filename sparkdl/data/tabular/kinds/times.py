@@ -212,6 +212,7 @@ class TimeFeatureEncoder(Feature):
 
     def estimate_times(self, values: Array) -> Array:
         """Return the microseconds (N,) of encoded times (N, width), or NaN for a missing time or a placeholder."""
+        values = values.astype(np.float64)  # beside events, they are objects
         times = np.interp(values[:, -1], self.trend_values_at_quantiles, self.knots)
         return np.where(values.any(axis=1) & (times < PLACEHOLDERS), times, np.nan)
 
@@ -239,6 +240,7 @@ class TimeFeatureEncoder(Feature):
         If marked times span two years, the trend instead hides the year, and the season moves little. If they span
         under eight months, they lack the season of later rows, so the season becomes random.
         """
+        values = values.astype(np.float64) if values.dtype.hasobject else values
         half = np.ptp(np.quantile(self.knots, [0.25, 0.75]))
         offsets = season_offsets = shifts * min(MAX_BLUR, half)
         independent = 2 * (1024 * shifts % 1) - 1
