@@ -95,11 +95,13 @@ class EventsFeatureEncoder(Feature):
         kind = cast(EventFields, column.kind)
         distances, numbers, codes = _split_fields(kind, stats.sample.reshape(-1, kind.stored_width))
         vocabularies = []
-        for values in codes:
-            distinct, counts = np.unique(values[~np.isnan(values)].astype(np.int64), return_counts=True)
+        for values, marks in zip(codes, numbers[len(numbers) - len(codes) :], strict=True):
+            is_known = ~np.isnan(values)
+            distinct, which, counts = np.unique(values[is_known].astype(int), return_inverse=True, return_counts=True)
+            counts *= np.bincount(which, marks[is_known]) >= stats.min_stored_rows  # a row marks each value once
             order = np.argsort(-counts, kind="stable")
             table = pa.table({"value": distinct[order], "count": counts[order]})
-            vocabularies.append(Vocabulary.fit(table, max(MIN_COUNT, stats.min_stored_rows), MAX_VALUES))
+            vocabularies.append(Vocabulary.fit(table, MIN_COUNT, MAX_VALUES))
         scalings = tuple(Scaling.fit(x, stats.min_stored_rows) for x in numbers)
         units = tuple(float(np.median(x[x > 0])) if (x > 0).any() else 1.0 for x in distances)
         return cls(column, scalings, units, tuple(vocabularies), round(float(stats.mean.sum())))

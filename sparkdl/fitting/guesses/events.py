@@ -34,10 +34,11 @@ CLASSIFIED_VALUES = 1000
 
 
 def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> Events:
-    """Complete the kind of the column `name` from a sample of all features.
+    """Complete the kind of the column `name` from a sample of all features and of any `valid_time`.
 
     Raises:
-        ConfigError: If the kind names a column that is no feature, or a field that the events lack.
+        ConfigError: If the kind names a column that is no feature, or a field that the events lack, or if
+            the events follow a `valid_time` that is no feature.
         DataError: If no field can be read.
     """
     for other in given.row_columns:
@@ -57,11 +58,29 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
     if not (given.numbers or given.categories or given.times):
         columns = {each: decode_arrow_encodings(sample[each].combine_chunks()) for each in sample.column_names}
         kind = _choose_fields(name, given, events, row)
+        if spec.valid_time in columns and kind.times and not (kind.time or kind.age):
+            kind = _limit_to_row_time(name, kind, spec, columns[spec.valid_time], events[kind.times[0]], row)
+        columns = {each: columns[each] for each in spec.features}
         kind = replace(kind, matches=given.matches or tuple(_find_matches(kind, events, columns))[:MAX_MATCHES])
     if kind.time and not kind.age_fields:
         raise ConfigError(
             f"The events in column {name!r} need a time field to compare with column {kind.time!r}; got the fields "
             f"{format_names(events)}. In data.columns, name it in times, or remove time."
+        )
+    return kind
+
+
+def _limit_to_row_time(name: str, kind: Events, spec: DataSpec, now: pa.Array, times: pa.Array, row: Array) -> Events:
+    """Read the events at the time `now` (N,) of `spec.valid_time`, which a prediction has only if it is a feature."""
+    column = spec.valid_time or ""
+    if _classify(column, now) != "times":
+        return kind
+    if column in spec.features:
+        return replace(kind, time=column)
+    if (_read(read_days, times) >= _read(read_days, now)[row]).any():
+        raise ConfigError(
+            f"The events in column {name!r} must precede their row's {column!r}; got a {kind.times[0]!r} that does "
+            f"not. Add {column!r} to the features, which leaves such events out, or list the fields in data.columns."
         )
     return kind
 

@@ -45,9 +45,10 @@ def infer_event_fields(spec: DataSpec, source: Source) -> DataSpec:
     """Declare the fields of each events column. The first rows would not do, since early histories are often empty."""
     kinds = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
     kinds = {name: kind for name, kind in {**kinds, **spec.columns}.items() if isinstance(kind, Events)}
-    if not kinds or not (batches := source.sample_uniformly(spec.features, SAMPLE_ROWS)):
+    names = [name for name in spec.required_columns if name in (*spec.features, spec.valid_time)]
+    if not kinds or not (batches := source.sample_uniformly(names, SAMPLE_ROWS)):
         return spec
-    sample = pa.Table.from_batches(batches).select(spec.features)
+    sample = pa.Table.from_batches(batches).select(names)
     inferred = {name: infer_events(name, kind, sample, spec) for name, kind in kinds.items()}
     return replace(spec, columns={**spec.columns, **inferred})
 

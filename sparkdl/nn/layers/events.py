@@ -84,9 +84,10 @@ class EventPooling(Layer):
             if not 0 <= index.min() <= index.max() < size:  # the kernels do not check bounds
                 raise InvalidValueError(f"EventPooling takes indices in 0..{size - 1}; got {index.max():g}.")
         dtype = p["U"].dtype
+        starts = np.append(0, lengths.cumsum())
         E = p["E"] * self._scales.astype(dtype)
         rates = np.exp(RATE_GAIN * p["rates"] + self._initial_rates.astype(dtype))
-        arguments = events.astype(dtype, copy=False), np.append(0, lengths.cumsum()), p["U"], E, rates
+        arguments = events.astype(dtype, copy=False), starts, p["U"], E, rates
         sums, totals = pool_events(*arguments)
         y = np.concatenate([sums / (totals[..., None] + PRIOR), np.log1p(totals)[..., None]], axis=2)
         return y.reshape(len(x), *self.out_shape(x.shape[1:])), (arguments, totals, y)

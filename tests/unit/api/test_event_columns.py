@@ -13,6 +13,8 @@ import sparkdl
 from sparkdl import nn
 from sparkdl._base.inputs import Input
 from sparkdl.data import Events
+from sparkdl.data.info import find_ordering_time
+from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 
@@ -185,3 +187,45 @@ def test_an_unreadable_field_is_named(model, row):
 def test_onnx_export_is_refused_by_name(model, tmp_path):
     with pytest.raises(ValueError, match='orders cannot be exported: the kind "events"'):
         model.save_onnx(tmp_path / "model.onnx")
+
+
+def test_events_keep_target_statistics_and_the_mark_of_later_rows(tmp_path):
+    rng = np.random.default_rng(0)
+    users = rng.integers(150, size=800)
+    rows = pd.DataFrame(draw_rows(800)).assign(user=[f"u{i}" for i in users], y=users % 2 == 0)
+    net = {"name": "tabular", "bags": 2}
+    model = fit(rows[:700], net, spec=TIMED, epochs=4)
+    assert "user" in model.data.preprocess.statistics.vocabularies
+    assert find_ordering_time(model.data)[0].column.name == "now"
+    test = rows[700:]
+    assert model.evaluate(test)["accuracy"] > 0.75  # few users have the ten rows of an embedding
+    model.save(tmp_path / "model")
+    expected = model.predict(test)
+    np.testing.assert_allclose(
+        sparkdl.load(tmp_path / "model").predict(test.iloc[0].to_dict()), expected[:1], atol=1e-5
+    )
+    assert np.abs(model.explain(test[:2]).values).sum() > 0
+    spec = {"columns": {"orders": get_kind(model)}}
+    bare = fit(rows[:700], net, spec=spec, weights=str(tmp_path / "model" / "weights.safetensors"))
+    assert bare.data.shape == model.data.shape
+
+
+def test_no_event_follows_the_time_that_orders_the_rows():
+    rows = draw_rows(60)
+    for each in rows:
+        each["orders"].append({"at": each["now"], "store": "north", "amount": 1.0, "returned": each["y"]})
+    model = fit(rows, spec={"features": ["now", "shop", "orders"], "valid_time": "now"})
+    earlier = [{**each, "orders": each["orders"][:-1]} for each in rows]
+    np.testing.assert_allclose(model.predict(pd.DataFrame(rows)), model.predict(pd.DataFrame(earlier)), atol=1e-6)
+    spec = {"features": ["shop", "orders"], "valid_time": "now"}
+    with pytest.raises(ConfigError, match=r"'orders'.*'now'.*'at'"):
+        fit(rows, spec=spec)
+    assert not get_kind(fit(earlier, spec=spec)).time
+
+
+@pytest.mark.parametrize("holders", [2, 3])
+def test_a_category_is_stored_only_if_three_rows_have_it(holders):
+    histories = [[{"card": "rare" if i < holders else "usual"}] * 30 for i in range(20)]
+    rows = pd.DataFrame({"x": np.arange(20.0), "orders": histories, "y": np.arange(20) % 2})
+    (encoder,) = list_event_encoders(fit(rows, spec={"valid_fraction": 0.0}).data.preprocess)
+    assert len(encoder.vocabularies[0].values) == 1 + (holders == 3)

@@ -52,7 +52,8 @@ class Events(VariableLengthKind):
 
     Args:
         time: A time column among the features, at which the row is predicted. Events that are not known to be earlier
-            are left out with a warning, and later values of other time fields are missing.
+            are left out with a warning, and later values of other time fields are missing. If `fit` infers the fields
+            and finds no `age`, it defaults to `data.valid_time`, if that is a feature.
         length: Number of latest events to keep.
         numbers: The fields that hold numbers, Booleans or durations.
         categories: The fields that hold strings or integer codes.
