@@ -121,6 +121,9 @@ class TrainedModel:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "data", set_encoder_precision(self.data, self.model.precision))
+        has_threshold = self.data.threshold is not None
+        if self.verdict is not None and self.verdict.ignores_threshold != has_threshold:
+            object.__setattr__(self, "verdict", replace(self.verdict, ignores_threshold=has_threshold))
         if self.data.has_default_scaling:
             scaling = cast(Any, self.data.preprocess)
             object.__setattr__(self, "model", self.model.expect_standardized_inputs(scaling.mean, scaling.std))
@@ -233,7 +236,7 @@ class TrainedModel:
         parts = [*self._format_quality(), f"{self.model.layout.num_parameters:,} parameters"]
         if (rule := self.data.threshold) and self.bound_task.is_classification:
             label = "" if rule.positive is None else f" for {self.scorer.classes[rule.positive]!r}"
-            parts.append(f"threshold {rule.value:.4g}{label}")
+            parts.append(f"threshold {rule.value:.4g}{label} (set after the fit and its metrics)")
         return f"<TrainedModel that {prediction}: {', '.join(parts)}>"
 
     def _repr_html_(self) -> str:

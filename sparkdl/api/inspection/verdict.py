@@ -69,6 +69,7 @@ class Verdict:
             rows or pixels.
         trials: Number of trials among which a search chose the model by these rows. If above 1, `metrics` are
             optimistic, and the printed interval and `beats_baseline` allow for that many comparisons.
+        ignores_threshold: Whether the model has a threshold from `with_threshold`, which `metrics` do not apply.
     """
 
     split: str
@@ -93,6 +94,7 @@ class Verdict:
     is_refitted: bool = field(default=False, kw_only=True)
     is_constant: bool = field(default=False, kw_only=True)
     trials: int = field(default=1, kw_only=True)
+    ignores_threshold: bool = field(default=False, kw_only=True)
     # The baseline's flat prediction. It is not saved.
     _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
@@ -123,6 +125,8 @@ class Verdict:
             caveat = ", and was then trained again on all rows"
         if self.trials > 1:
             caveat += f"; these rows chose it among {self.trials} trials, so new rows may score worse"
+        if self.ignores_threshold:
+            caveat += "; these metrics ignore its threshold, which evaluate applies"
         if self.is_constant:
             finding[True] = "has better probabilities than the baseline, but always predicts the same label"
             finding[False] = "always predicts the same label, and does not beat the baseline"
@@ -161,7 +165,7 @@ class Verdict:
 
     def _to_json(self) -> dict[str, Any]:
         fields = asdict(self)
-        del fields["_prediction"]
+        del fields["_prediction"], fields["ignores_threshold"]
         return dict(stringify_non_finite(fields))
 
     @classmethod

@@ -6,15 +6,19 @@ import uuid
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from sklearn.metrics import f1_score, precision_score, recall_score
 
 import sparkdl
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.addition import _publish
+from sparkdl.lake.run.runner import RetrainRun
 from sparkdl.lake.run.threshold import ThresholdHeir
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from sparkdl.tuning import ensemble
 from tests.support.browser import opened
+from tests.support.lakes import Nights
 
 QUICK = {"workers": 1, "epochs": 8, "training": {"dashboard": False}}
 
@@ -188,3 +192,22 @@ def test_a_custom_loss_is_compared_with_its_best_constant(mean):
     assert not model.verdict.beats_baseline
     with pytest.raises(ConfigError, match="A threshold needs"):
         model.with_threshold(0.5)
+
+
+def test_the_metrics_of_the_fit_say_that_they_ignore_it(models, tmp_path):
+    models["y"].with_threshold(0.01).save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    assert "ignore its threshold" in str(model.verdict)
+    assert "after the fit" in repr(model)
+    assert "threshold" not in str(model.with_threshold(None).verdict)
+
+
+def test_adding_a_model_without_one_to_a_registry_warns(models, tmp_path, caplog):
+    data = {"features": ["x"], "label": "y", "task": "classification"}
+    nights = Nights(tmp_path, {1: pa.Table.from_pandas(TRAIN[["x", "y"]])}, data=data)
+    for model in (models["y"].with_threshold(0.125), models["y"]):
+        assert "0.125" not in caplog.text
+        run = RetrainRun(nights.configure(), nights.registry, nights.lake, "1", False, True)
+        with nights.registry.lock():
+            run.promote_and_record(_publish(run, model, str(model.threshold)))
+    assert "0.125" in caplog.text

@@ -109,6 +109,11 @@ def test_a_threshold_applies_to_the_column_that_is_found(classifier):
         assert {*classifier.with_threshold(0.0, positive=label).predict_labels(ROWS)} == {label}
 
 
+def test_an_export_names_the_threshold_that_it_loses(classifier, tmp_path, caplog):
+    classifier.with_threshold(0.125, positive=classifier.classes[0]).save_pretrained(tmp_path / "model")
+    assert "0.125" in caplog.text
+
+
 def test_a_row_without_input_is_not_evaluated(named):
     rows = pd.concat([ROWS, ROWS.assign(review=None)])
     assert named.evaluate(rows) == named.evaluate(ROWS)
