@@ -32,11 +32,12 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 ROWS = 520  # enough for the default model to be bagged
 BRIEFLY = {"epochs": 2}
 # These tasks share their default recipe with classification, regression or anomaly, which are trained in full.
-SHORTENED = {name: {"bags": 2} for name in ("multilabel", "quantile", "rating", "alerting")} | {"autoencoder": {}}
+SHORTENED = {name: {"bags": 2} for name in ("multilabel", "multitask", "quantile", "rating", "alerting")}
+SHORTENED["autoencoder"] = {}
 if GRID != "all":  # these default fits take seconds each
     SHORTENED |= {"regression": {"bags": 2}, "segmentation": {}}
-BAGGED = ("classification", "regression", "multilabel", "quantile", "rating", "alerting")
-WITHOUT_ONNX = ("rating", "tagging", "generation", "text_pairs", "forecasting", "recommendation")
+BAGGED = ("classification", "regression", "multilabel", "multitask", "quantile", "rating", "alerting")
+WITHOUT_ONNX = ("multitask", "rating", "tagging", "generation", "text_pairs", "forecasting", "recommendation")
 # One task each with a nested label, without a label, and with histories. The others are retrained on tables in memory.
 RETRAINED_ON_SPARK = CASES if GRID == "all" else ("segmentation", "text_pairs", "forecasting")
 OUTPUT_LABELS = ("rating", "segmentation", "tagging", "generation")
@@ -130,6 +131,7 @@ def test_mlflow_serves_named_outputs(name, case, model, rows, tmp_path, monkeypa
         "classification": ["prediction", "probability_high", "probability_low", "probability_mid"],
         "multilabel": ["prediction", "probability_big", "probability_up"],
         "quantile": ["prediction_0.1", "prediction_0.5", "prediction_0.9"],
+        "multitask": ["prediction_up", "probability_up", "prediction_y"],
         "anomaly": ["prediction", "is_anomaly"],
         "tagging": ["prediction", "spans"],
         "autoencoder": ["x", "z", "side"],

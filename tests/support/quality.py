@@ -280,6 +280,25 @@ def recommend(seed):
     return Outcome(float(np.mean((best != items[:, -1:]).all(axis=1))), model, events, table)
 
 
+def learn_several_labels(seed):
+    """The error adds the mean squared error of a number and the error rate of a flag."""
+    rows, first, second = make_typed_rows()
+    spec = sparkdl.DataSpec(list(rows), ["value", "flag"], task="multitask")
+    model = fit(rows.assign(value=first, flag=second > 0)[:-TEST_ROWS], spec, seed)
+    test = rows[-TEST_ROWS:]
+    value, flag = model.predict(test).T
+    wrong = np.mean((flag > 0.5) != (second[-TEST_ROWS:] > 0))
+    return Outcome(compute_mse(value, first[-TEST_ROWS:]) + float(wrong), model, test)
+
+
+def learn_events(seed):
+    """The signal is the amount of the latest event."""
+    rng = np.random.default_rng(DATA_SEED)
+    amounts = [rng.normal(size=length) for length in rng.integers(1, 8, TRAIN_ROWS + TEST_ROWS)]
+    histories = [[{"amount": amount} for amount in each.tolist()] for each in amounts]
+    return regress({"history": histories}, np.array([each[-1] for each in amounts]), seed)
+
+
 # The programs that need 0.3.0. Those for tasks have the task's name.
 NEWER_PROGRAMS = {
     "text_pairs": match_pairs,
@@ -290,7 +309,7 @@ NEWER_PROGRAMS = {
     "recommendation": recommend,
 }
 # Programs that no release can run, as name: (program, limit on its error). A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {}
+UNRELEASED_PROGRAMS = {"multitask": (learn_several_labels, 0.05), "events": (learn_events, 0.15)}
 FIRST_VERSIONS = {
     **dict.fromkeys(NEWER_PROGRAMS, (0, 3)),
     **dict.fromkeys(("segmentation", "short_cnn"), (0, 6)),

@@ -41,6 +41,7 @@ KINDS = {
     "regression": describe(["a", "color"], "value", TABULAR | {"bags": 1}, task="regression"),
     "multilabel": describe(["a", "color"], "tags", TABULAR | {"bags": 1}, task="multilabel"),
     "quantile": describe(["a", "color"], "value", TABULAR | {"bags": 1}, task="quantile"),
+    "multitask": describe(["a", "color"], ["label", "value"], TABULAR | {"bags": 1}, task="multitask"),
     "layers": describe(["a", "b"], "label", {"layers": LAYERS}),
     "ngrams": describe_column("text", kind="text", hash=16, dim=2),
     "frozen_encoder": describe_column("text", kind="text", encoder="bert"),

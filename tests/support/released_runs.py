@@ -68,6 +68,8 @@ if releases.VERSION >= (0, 7):
     TASKS["generation"] = Case(
         {"name": "llama", "lora_rank": 1}, describe_table("generation", "y", features=("prompt",))
     )
+if releases.VERSION >= (0, 10):
+    TASKS["multitask"] = Case(TABULAR, describe_table("multitask", ["label", "value"]))
 REGRESSION = TASKS["regression"]
 FITS = TASKS | {
     "bagged": REGRESSION._replace(net=TABULAR | {"bags": 2}, blocks=12),  # enough rows for the defaults of bagging

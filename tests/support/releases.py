@@ -161,11 +161,22 @@ def make_histories():
     return pa.table({"key": index % 8, "day": days, "item": index * 7 % 45, "value": (5 + np.sin(index / 9)).round(6)})
 
 
+def add_events(rows):
+    """Give each row its three predecessors as a history."""
+    events = rows.select(["a", "color", "time"]).to_pylist()
+    return rows.append_column("events", [[events[max(i - 3, 0) : i] for i in range(len(rows))]])
+
+
 def fit_later_model(case, scratch):
-    """Train one of the kinds of model that exist since 0.3.0."""
+    """Train one of the kinds of model that exist since 0.3.0 or later."""
     rows = make_mixed_rows()
     features = {"features": ["a", "color", "time"]}
-    if case == "bagged":
+    if case == "threshold":  # model format 3
+        return fit_later_model("bagged", scratch).with_threshold(rows, recall=0.5, positive=rows["label"][0].as_py())
+    if case == "events":
+        rows = add_events(rows)
+        net, spec = {"name": "tabular", "hidden": 4}, {"features": ["color", "events"], "label": "label"}
+    elif case == "bagged":
         net, spec = {"name": "tabular", "hidden": 4, "members": 2, "dim": 2, "bags": 2}, features | {"label": "label"}
     elif case == "anomaly":
         net, spec = {"name": "anomaly", "hidden": 8, "contamination": 0.1}, features
@@ -191,7 +202,10 @@ def score_later_model(case, model):
     if case == "recommender":
         lists = model.recommend(make_histories(), k=2).sort_by("key")["recommendations"].to_pylist()
         return [[entry["item"], entry["score"]] for entries in lists for entry in entries]
+    if case == "threshold":
+        return [[*map(model.classes.index, model.predict_labels(make_mixed_rows(100))), model.threshold]]
     rows = make_mixed_rows(100).slice(0, 6)
+    rows = add_events(rows) if case == "events" else rows
     return (model.embed(rows) if case == "autoencoder" else model.predict(rows)).tolist()
 
 
@@ -216,7 +230,8 @@ def train_module(folder, seed, **options):
 
 def record_later_models(folder, scratch):
     expected = {}
-    for case in ("bagged", "anomaly", "autoencoder", "pairs", "forecaster", "recommender"):
+    newer = ("threshold", "events") if VERSION >= (0, 10) else ()
+    for case in ("bagged", "anomaly", "autoencoder", "pairs", "forecaster", "recommender", *newer):
         model = fit_later_model(case, scratch)
         model.save(str(folder / "models" / case))
         expected[f"models/{case}"] = score_later_model(case, model)

@@ -44,6 +44,11 @@ def make_table(label: Callable[[Any], Any] | None, count: int, seed: int) -> pa.
     return pa.table(columns | ({} if label is None else {"y": label(x + 0.2 * noise)}))
 
 
+def make_several_labels(count: int, seed: int) -> pa.Table:
+    table = make_table(lambda s: 50 + 10 * s, count, seed)
+    return table.append_column("up", [table["y"].to_numpy() > 50])
+
+
 def make_pairs(count: int, seed: int) -> pa.Table:
     rng = np.random.default_rng(seed)
     topics = rng.integers(len(TOPICS), size=count)
@@ -118,6 +123,7 @@ CASES = {
     ),
     "quantile": describe_table("quantile", lambda s: 50 + 10 * s),
     "regression": describe_table("regression", lambda s: 50 + 10 * s),
+    "multitask": Case(make_several_labels, {"features": FEATURES, "label": ["up", "y"], "task": "multitask"}),
     "anomaly": describe_table("anomaly", None, model={"name": "anomaly", "contamination": 0.1}),
     "autoencoder": describe_table("autoencoder", None),
     "reconstruction": describe_table("reconstruction", None, ["x", "z"], model={"name": "mlp"}),

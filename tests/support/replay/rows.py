@@ -35,6 +35,20 @@ def make_table(count=ROWS):
     )
 
 
+def make_events(count=ROWS):
+    """Add a history of up to six visits before each row's time."""
+    rng = np.random.default_rng(2)
+    rows = make_table(count)
+    visits = [
+        [
+            {"at": time - pd.Timedelta(hours=hours), "city": f"city {hours % 12}", "spent": flag + rng.normal()}
+            for hours in rng.integers(1, 500, rng.integers(7)).tolist()
+        ]
+        for time, flag in zip(rows["time"], rows["flag"], strict=True)
+    ]
+    return rows.assign(visits=visits)
+
+
 def make_mixed_table(count=ROWS):
     """Add the columns that hold text or lists, which are slow to generate for many rows."""
     rng = np.random.default_rng(1)
