@@ -225,7 +225,10 @@ def _read_standing(registry: Registry, version: str) -> tuple[Standing, Mapping[
 
 def _list_log_columns(settings: Mapping[str, Any]) -> Sequence[str]:
     keys = (settings.get("monitor") or {}).get("key") or settings.get("data", {}).get("key", ())
-    return (*keys, *settings.get("evaluation", {}).get("slices", ()))
+    # An erasure finds a logged history only by the key of its join.
+    joins = [each["key"] for each in (settings.get("lake") or {}).get("events", ())]
+    owners = (name for key in joins for name in ([key] if isinstance(key, str) else key))
+    return tuple(dict.fromkeys((*keys, *owners, *settings.get("evaluation", {}).get("slices", ()))))
 
 
 def _open_request_log(args: argparse.Namespace, settings: Mapping[str, Any], board: Board) -> RequestLog:

@@ -9,6 +9,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from sparkdl.cli.commands.serve import _list_log_columns
 from sparkdl.data import Events
 from sparkdl.lake import Registry
 from sparkdl.lake.erasure.matching import _iter_texts
@@ -43,6 +44,11 @@ def test_a_history_is_summarized_by_its_latest_earlier_event(is_logged):
         "x (latest amount)": [7, None, None, 3],
         "x (latest store)": ["east", None, None, "south"],
     }
+
+
+def test_a_request_log_says_whose_history_it_holds():
+    settings = {"monitor": {"key": ["id"]}, "lake": {"events": [{"key": "customer"}, {"key": ["shop", "customer"]}]}}
+    assert _list_log_columns(settings) == ("id", "customer", "shop")
 
 
 def test_an_erasure_finds_the_values_of_events(tmp_path):
