@@ -20,8 +20,9 @@ log = logging.getLogger(__name__)
 
 LAST_VERSION = 10  # releases up to 0.9.0 numbered their defaults, in `data.defaults_version`
 OBSOLETE_DATA_KEYS = ("defaults_version",)  # which `DataSpec` accepts, because stored configurations hold them
-# The keys of [data] and its columns that 0.7.0 lacked, with their defaults.
+# The keys of [data], its columns and [lake] that 0.7.0 lacked, with their defaults.
 NEWER_KEYS: dict[str, Any] = {"tag_names": [], "lora_rank": 0, "joined": [], "prompt_format": "auto"}
+NEWER_KEYS |= {"label_tasks": {}, "label_classes": {}, "valid_gap": None, "events": []}
 # The dotted configuration key in a stored file, and today's name within the same section.
 RENAMED_KEYS = {
     "evaluation.certainty": "confidence",
@@ -228,8 +229,8 @@ def iter_unstored_identities(identity: str) -> Iterator[str]:
     *data, settings = json.loads(identity)
     if "defaults_version" not in settings["data"]:  # which that release listed as omitted
         settings["data"]["defaults_version"] = settings["omitted"].setdefault("data", {})["defaults_version"] = 2
-    for table in (settings["data"], *settings["data"].get("columns", {}).values()):
-        unset = [key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default]
+    for table in (settings["data"], settings.get("lake"), *settings["data"].get("columns", {}).values()):
+        unset = [key for key in NEWER_KEYS if isinstance(table, dict) and table.get(key, ...) == NEWER_KEYS[key]]
         for key in unset:
             del table[key]
     yield json.dumps([*data, settings], sort_keys=True)
