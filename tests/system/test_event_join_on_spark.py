@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl import attach_events, config, lake, load
 from sparkdl._base.versions import create_dataframe, to_arrow
-from sparkdl.errors import ConflictError
+from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.fitting.run import refit
 from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.query import QuerySource
@@ -170,3 +170,15 @@ def test_the_gap_applies_on_spark_and_in_retraining(spark, tmp_path, monkeypatch
         assert trained[-1] <= f"2024-03-{day - 2:02}"
     first, final = (each.data for each in stages[:2])
     assert first.train_rows + first.valid_rows < final.train_rows
+
+
+def test_the_gap_of_a_numeric_time_is_not_taken_for_days(spark, tmp_path):
+    rows = pa.table({"day": ["2024-03-01", "2024-03-05"], "month": [3, 3], "x": [0.5, 1.5], "y": [1.0, 2.0]})
+    pq.write_to_dataset(rows, tmp_path / "lake", partition_cols=["day"])
+    sections = {
+        "data": {"features": ["x"], "label": "y", "task": "regression", "valid_time": "month", "valid_gap": 1},
+        "lake": {"path": "lake", "partition": "day"},
+        "registry": {"path": "registry", "name": "m"},
+    }
+    with pytest.raises(ConfigError, match=r"'month'.*lake\.label_delay"):
+        lake.retrain(config.from_dict(sections, folder=str(tmp_path)), "2024-03-05", spark=spark)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
+from pyspark.sql.types import NumericType
 
 from sparkdl._base.logs import inform
 from sparkdl.config import Config
@@ -181,6 +182,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         fresh, read, read_with_draws = self._open_selected_partitions(manifest, window, splits)
         train = read_with_draws((*window.train, *window.replay))
         require_columns_exactly_once(self._columns, train.columns)
+        self._check_unit_of_gap(train)
 
         def read_for_evaluation(values: Collection[str]) -> DataFrame:
             # A separate read of some of the same partitions could give other column types.
@@ -310,6 +312,17 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             is_readable = {*split.columns} <= {*holdout.columns}
             sized[value] = split._replace(fraction=min(split.fraction, limit) if is_readable else 0.0)
         return sized
+
+    def _check_unit_of_gap(self, rows: DataFrame) -> None:
+        """Raise ConfigError if `lake.label_delay` would take the gap of a numeric `valid_time` for days."""
+        spec = self._config.data.spec
+        if not spec.valid_gap or self._lake.type == "int" or "lake.label_delay" in self._config.given:
+            return
+        if any(field.name == spec.valid_time and isinstance(field.dataType, NumericType) for field in rows.schema):
+            raise ConfigError(
+                f"data.valid_gap = {spec.valid_gap:g} is in the unit of the numeric column {spec.valid_time!r}, so it "
+                "cannot be converted to partitions. Set lake.label_delay in days."
+            )
 
     def _open_selected_partitions(
         self, manifest: Manifest, window: TrainingWindow, splits: Mapping[str, Split]
