@@ -84,7 +84,7 @@ def test_a_matrix_beside_an_age_is_flattened():
 
 
 @pytest.mark.parametrize(
-    "values", [[[{"a": 1}]] * ROWS, [[[0.5]] * (1 + i % 3) for i in range(ROWS)]], ids=["structs", "recordings"]
+    "values", [[[[{"a": 1}]]] * ROWS, [[[0.5]] * (1 + i % 3) for i in range(ROWS)]], ids=["structs", "recordings"]
 )
 def test_a_column_without_a_kind_must_be_excluded(values):
     with pytest.raises(DataError, match=r'exclude=\["c"\]'):

@@ -272,7 +272,7 @@ def test_codes_of_one_length_with_a_letter_are_no_amounts():
 @pytest.mark.parametrize("dtype", ["category", "interval"])
 def test_intervals_are_categories_and_empty_lists_are_no_loss(dtype):
     bins = pd.Series(pd.cut(N, [0, 300, 600, 900])).astype(dtype)
-    rows = pd.DataFrame({"x": bins, "orders": [[{"id": 1}]] + [[]] * (len(N) - 1), "y": N})
+    rows = pd.DataFrame({"x": bins, "orders": [[[{"id": 1}]]] + [[]] * (len(N) - 1), "y": N})
     model = sparkdl.fit(rows, label="y", effort="fast", epochs=1, workers=1)
     assert model.data.preprocess.column_kinds == {"x": Category()}
     interval = model.predict(pd.DataFrame({"x": [pd.Interval(0, 300), None]}))
