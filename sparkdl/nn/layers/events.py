@@ -93,15 +93,15 @@ class EventPooling(Layer):
         return y.reshape(len(x), *self.out_shape(x.shape[1:])), (arguments, totals, y)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        arguments, totals, y = cache
+        (events, starts, U, E, rates), totals, y = cache
         dy = dy.reshape(y.shape).astype(y.dtype, copy=False)
         dsums = dy[..., :-1] / (totals[..., None] + PRIOR)
         dtotals = dy[..., -1] / (1 + totals) - np.einsum("nhd,nhd->nh", dsums, y[..., :-1])
-        dU, dE, drates = pool_events_grad(*arguments, dsums, dtotals)
+        dU, dE, drates = pool_events_grad(events, starts, U, E, rates, dsums, dtotals)
         for name, grad in (
             ("U", dU),
             ("E", dE * self._scales.astype(dE.dtype)),
-            ("rates", RATE_GAIN * drates * arguments[-1]),
+            ("rates", RATE_GAIN * drates * rates),
         ):
             add_gradient(get_accumulator(g, name), grad)
         return np.zeros((len(dy), 1), dy.dtype)

@@ -228,7 +228,8 @@ def read_codes(name: str, values: pa.Array, missing: Markers, problems: InvalidR
     if column.source == "nothing":
         return np.full(len(values), np.nan)
     distinct, which = kind.read(column, values, missing, problems)
-    return np.append(hash_categories(distinct.cast(pa.string())) >> np.uint64(64 - CODE_BITS), np.nan).take(which)
+    codes: Array = np.append(hash_categories(distinct.cast(pa.string())) >> np.uint64(64 - CODE_BITS), np.nan)
+    return np.asarray(codes.take(which))
 
 
 def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
