@@ -17,12 +17,14 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
 from sparkdl._base.credentials import redact, redact_text
 from sparkdl._base.typing import Array
 from sparkdl.config import Config
+from sparkdl.data.event_join.plan import EventJoin
 from sparkdl.data.io.hive_partitions import parse_partitions
 from sparkdl.data.spark.location import find_catalog_table, locate
 from sparkdl.data.spark.tables import describe_table
@@ -49,6 +51,7 @@ IN_COLUMNS = (
 )
 UNMATCHED = "has rows that the lake lacks in {}. Pass the id that they have there as --mask ID, or delete them."
 REQUESTS = "has requests in {}, which only an id can tell apart. Pass the person's id as --mask ID."
+NO_OWNER = "has events without the key of their join in {}. If they may be the person's, delete those files."
 UNREADABLE = "has files that cannot be searched: {}. Delete the person's rows from them."
 HISTORY = (
     " A table is not changed, because its old versions would keep the rows. After deleting them, remove the old files "
@@ -114,6 +117,14 @@ def _list_drafts(location: Location) -> list[str]:
             f"{parent}/{each}" for each in location.files.listdir(parent) if each.startswith(f".{name}.scoring-")
         ]
     return [redact_text(path) for path in drafts]
+
+
+def _lacks_owners(requests: pa.Table, join: EventJoin) -> bool:
+    """Return whether a logged request has events but not their key, so that no mask can find it."""
+    if join.column not in requests.column_names:
+        return False
+    rows = requests.filter(pc.match_substring(requests[join.column].cast(pa.string()), "{"))
+    return bool(len(rows)) and any(name not in rows.column_names or rows[name].null_count for name in join.key)
 
 
 def _drop_rows(table: pa.Table, flags: Array) -> pa.Table:
@@ -259,6 +270,8 @@ class _Search:
         if columns := matcher.find_columns(rows):
             return IN_COLUMNS.format(", ".join(columns))
         if is_request_log(name):
+            if any(_lacks_owners(rows, each.to_join()) for each in self._lake.events):
+                return NO_OWNER
             return None if matcher.texts else REQUESTS
         unmatched = matcher.find_unmatched_rows(rows, value, strict=not matcher.texts)
         if unmatched is None:  # as for an expired partition

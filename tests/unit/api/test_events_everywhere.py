@@ -11,8 +11,10 @@ import pytest
 
 from sparkdl.cli.commands.serve import _list_log_columns
 from sparkdl.data import Events
+from sparkdl.data.event_join.plan import EventJoin
 from sparkdl.lake import Registry
 from sparkdl.lake.erasure.matching import _iter_texts
+from sparkdl.lake.erasure.predictions import _lacks_owners
 from sparkdl.lake.erasure.quotes import is_meant
 from sparkdl.lake.erasure.remains import find_versions_with_categories
 from sparkdl.lake.validation.summaries import summarize_column
@@ -49,6 +51,13 @@ def test_a_history_is_summarized_by_its_latest_earlier_event(is_logged):
 def test_a_request_log_says_whose_history_it_holds():
     settings = {"monitor": {"key": ["id"]}, "lake": {"events": [{"key": "customer"}, {"key": ["shop", "customer"]}]}}
     assert _list_log_columns(settings) == ("id", "customer", "shop")
+
+
+def test_an_erasure_doubts_logged_events_without_their_key():
+    join = EventJoin(key=["customer"], time="now")
+    log = pa.table({"customer": ["a", None, None, None], "events": ['[{"x": 1}]', "[]", None, '[{"x": 2}]']})
+    tables = (log, log[:1].select(["events"]), log[:3], log.select(["customer"]))
+    assert [_lacks_owners(each, join) for each in tables] == [True, True, False, False]
 
 
 def test_an_erasure_finds_the_values_of_events(tmp_path):
