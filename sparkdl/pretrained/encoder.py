@@ -8,7 +8,7 @@ import logging
 import operator
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal, cast
@@ -201,11 +201,13 @@ class Encoder:
         with show_count(counter, uses_stderr=True), use_numpy_if(self._is_small_job(column)):
             return self._embed_values(value.as_py() if hasattr(value, "as_py") else value for value in column)
 
-    def _is_small_job(self, values: Iterable[Any]) -> bool:
-        """Return whether texts are too few to repay compiling. One text is a request, and an iterator has no size."""
-        if not isinstance(values, Sized) or len(values) < 2 or self.modality != "text" or self.precision != "float32":
+    def _is_small_job(self, values: Any) -> bool:
+        """Return whether texts are too few to repay compiling. One text is a request, and a stream is read once."""
+        is_stored = isinstance(values, list | tuple) or hasattr(values, "take")  # an array or a series
+        if not is_stored or len(values) < 2 or self.modality != "text" or self.precision != "float32":
             return False
-        tokens = itertools.accumulate(2 + len(str(text)) / CHARS_PER_TOKEN for text in values)
+        head = values[: int(self._small_job_tokens) + 1]
+        tokens = itertools.accumulate(2 + len(str(text)) / CHARS_PER_TOKEN for text in head)
         return all(count <= self._small_job_tokens for count in tokens)
 
     @cached_property

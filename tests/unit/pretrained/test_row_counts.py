@@ -127,6 +127,19 @@ def test_encode_writes_the_count(encoder, monkeypatch):
     assert len(encoder.encode(Waiting(["card"] * 4))) == 4
 
 
+def test_encode_reads_a_stream_of_known_length_once(encoder):
+    class Stream:
+        texts = iter(["card"] * 4)
+
+        def __len__(self):
+            return 4
+
+        def __iter__(self):
+            return self.texts
+
+    assert len(encoder.encode(Stream())) == 4
+
+
 @pytest.mark.long
 def test_a_fit_counts_each_row_once(counts):
     fit(ROWS, ["a", "b"], "frozen", valid=ROWS[:100])
