@@ -57,7 +57,7 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
     kind = given
     if not (given.numbers or given.categories or given.times):
         columns = {each: decode_arrow_encodings(sample[each].combine_chunks()) for each in sample.column_names}
-        kind = _choose_fields(name, given, events, row)
+        kind = _choose_fields(name, given, events, row, spec.min_stored_rows)
         if spec.valid_time in columns and kind.times and not (kind.time or kind.age):
             kind = _limit_to_row_time(name, kind, spec, columns[spec.valid_time], events[kind.times[0]], row)
         columns = {each: columns[each] for each in spec.features}
@@ -85,7 +85,7 @@ def _limit_to_row_time(name: str, kind: Events, spec: DataSpec, now: pa.Array, t
     return kind
 
 
-def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row: Array) -> Events:
+def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row: Array, min_rows: int) -> Events:
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "times": [], "": []}
     for key, values in events.items():
         groups[_classify(key, values)].append(key)
@@ -96,6 +96,11 @@ def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row
             f"The events in column {name!r} must have numbers, strings, Booleans or times as fields; got "
             f"{format_names(events) or 'no field'}. Convert the fields, or exclude the column."
         )
+    # The scaling of a number would reveal the values of its few rows.
+    holders = {key: np.unique(row[np.asarray(events[key].is_valid())]) for key in groups["numbers"]}
+    if rare := [key for key, rows in holders.items() if len(rows) < min(min_rows, len(np.unique(row)))]:
+        inform(log, "column %r: the fields %s are not used, because too few rows have them", name, format_names(rare))
+        groups["numbers"] = [key for key in holders if key not in rare]
     # An event happens at the time that is most often present, and before its other times, such as a delivery.
     days = {key: _read(read_days, events[key]) for key in groups["times"]}
     times = sorted(days, key=lambda key: (np.isnan(days[key]).sum(), np.nansum(days[key]), key))

@@ -229,3 +229,11 @@ def test_a_category_is_stored_only_if_three_rows_have_it(holders):
     rows = pd.DataFrame({"x": np.arange(20.0), "orders": histories, "y": np.arange(20) % 2})
     (encoder,) = list_event_encoders(fit(rows, spec={"valid_fraction": 0.0}).data.preprocess)
     assert len(encoder.vocabularies[0].values) == 1 + (holders == 3)
+
+
+@pytest.mark.parametrize("holders", [2, 3])
+def test_a_number_is_used_only_if_three_rows_have_it(holders):
+    histories = [[{"card": "usual", "debt": 7.0 * n if i < holders else None} for n in range(30)] for i in range(20)]
+    rows = pd.DataFrame({"x": np.arange(20.0), "orders": histories, "y": np.arange(20) % 2})
+    kind = fit(rows, spec={"valid_fraction": 0.0}).data.spec.columns["orders"]
+    assert ("debt" in kind.numbers) == (holders == 3)
