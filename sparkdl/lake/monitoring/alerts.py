@@ -385,7 +385,7 @@ def _compare_predictions(earlier: Sequence[Measurement], now: Measurement, summa
 
     def count(m: Measurement) -> Array:
         buckets = np.bincount(np.searchsorted(edges, select(m)), minlength=len(edges) + 1)
-        return buckets * (m.rows - m.unscored) / buckets.sum()
+        return np.asarray(buckets * (m.rows - m.unscored) / buckets.sum())
 
     before = NumericHistogram(edges, tuple(np.sum([count(m) for m in earlier], axis=0)), 0)
     return before.compare_with(NumericHistogram(edges, tuple(count(now)), 0))

@@ -36,7 +36,8 @@ class ThresholdHeir:
         try:
             chosen = choose_threshold(model.evaluate, holdout, kept, MIN_POSITIVE_ROWS) if kept.has_goal else kept
         except DataError as e:
-            self.warnings.append(f"the threshold stays at {old.value:.4g}, and may miss its goal. {e}")
+            cause = str(e).partition(". ")[0].rstrip(".")  # the advice that follows is for callers of `with_threshold`
+            self.warnings.append(f"the threshold stays at {old.value:.4g}, and may miss its goal (holdout: {cause})")
             chosen = kept
         return replace(model, data=replace(model.data, threshold=chosen))
 

@@ -252,7 +252,7 @@ def _pools_masked_steps(layers: Sequence[Any]) -> bool:
     """Return whether built-in layers reduce a sequence to a vector that does not depend on its padding of zeros."""
     if not layers or any(getattr(layer, "mask_value", None) != 0 or getattr(layer, "truncate", 0) for layer in layers):
         return False
-    *inner, last = (config_name_of(type(layer)) for layer in layers)
+    *inner, last = (config_name_of(layer.__class__) for layer in layers)
     is_pooled = last in ("gru", "lstm", "global_avg_pool") and not getattr(layers[-1], "return_sequences", False)
     return is_pooled and {*inner} <= {"positional_encoding", "transformer_block"}
 
