@@ -70,6 +70,7 @@ def _minimize_loss(fit_spec: FitSpec, start: Array, train: Rows) -> Array:
     z = best
     step = 0.1 * np.maximum(np.abs(z), 1)
     for _ in range(SEARCH_STEPS):
+        before = lowest
         trial = z - step * direction
         total, signs = measure(trial)
         if not math.isfinite(total):  # outside the domain of the loss
@@ -82,8 +83,9 @@ def _minimize_loss(fit_spec: FitSpec, start: Array, train: Rows) -> Array:
             best = z
             lowest = total
         if (step < 1e-4 * np.maximum(np.abs(z), 1)).all():
-            break
-    return best
+            return best
+    # A loss that keeps falling, as NLLLoss does, relies on the network to normalize its outputs.
+    return start if before - lowest > 1e-3 * abs(lowest) else best
 
 
 def predict_constant(model: Model, info: DataInfo, y: Array, w: Array) -> Array:
