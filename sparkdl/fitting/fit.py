@@ -268,7 +268,7 @@ def run_fit(
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:
                 plan = plan_training(request, dataset)
-                kernels.enter_context(use_numpy_if(is_small_fit(plan)))
+                kernels.enter_context(use_numpy_if(is_small_fit(plan, dataset.start.checkpoint)))
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 display.show_plan(plan, request.recipe, dataset)

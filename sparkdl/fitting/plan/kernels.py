@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from sparkdl.fitting.plan.training_plan import FitPlan
 from sparkdl.nn.small_jobs import SMALL_FIT_S, scale_limit
+from sparkdl.train.checkpoint.reader import Checkpoint
 
 USUAL_NETWORKS = 5  # a model with more bags must have smaller ones
 
 
-def is_small_fit(plan: FitPlan) -> bool:
-    """Return whether the fit uses NumPy. Only its plan counts, so a repeated or resumed fit chooses the same."""
+def is_small_fit(plan: FitPlan, checkpoint: Checkpoint | None = None) -> bool:
+    """Return whether the fit uses NumPy. Its plan decides, unless it resumes a run that began with the kernels."""
+    if checkpoint is not None and checkpoint.state["versions"].get("kernels") != "NumPy":
+        return False
     model = plan.fit_spec.model
     training = plan.fit_spec.training
     # NumPy only emulates low precisions, and virtual workers promise equal bits whatever the plan.

@@ -94,6 +94,15 @@ def test_a_small_fit_resumes_bitwise_and_without_a_warning(calls, tmp_path, capl
     assert "bitwise" not in caplog.text
 
 
+def test_a_small_fit_that_began_with_the_kernels_resumes_with_them(calls, tmp_path):
+    with dispatch.use_compiled_kernels(True):
+        fit(checkpoints=tmp_path, epochs=1)
+        whole = fit()
+    calls.clear()
+    np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, whole.params)
+    assert calls
+
+
 def test_only_a_small_file_is_scored_with_numpy(calls, tmp_path, monkeypatch):
     model = fit()
     pq.write_table(ROWS, path := tmp_path / "rows.parquet")
