@@ -28,8 +28,12 @@ class ArrowFiles:
 
     def read_bytes(self, path: str) -> bytes:
         self.size(path)
-        with self._fs.open_input_stream(self._to_arrow_path(path), compression=None) as f:
-            return bytes(f.read())
+        try:
+            with self._fs.open_input_stream(self._to_arrow_path(path), compression=None) as f:
+                return bytes(f.read())
+        except OSError:
+            self.size(path)  # PyArrow reports an object that was deleted during the read as an internal failure
+            raise
 
     def size(self, path: str) -> int:
         info = self._get_file_info(path)
