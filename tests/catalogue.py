@@ -392,7 +392,7 @@ _OPERATORS = nn.OperatorGraph(
     cost=(12, 26, 6),
 )
 # Unlike a matrix product, this rounds a row alike in any batch.
-_SCALING = {"variables": [Variable("s", (3,))], "steps": [Step("y", "mul", ("%x", "%s"))], "cost": (0, 3, 3)}
+_SCALING = {"variables": [Variable("s", (3,))], "steps": [Step("y", "mul", ("%x", "%s"))], "cost": (0, 3, 6)}
 LAYERS = [
     LayerCase("operator_graph", _OPERATORS, (3,)),
     LayerCase("operator_graph-alone", replace(_OPERATORS, **_SCALING, scores_alone=True), (3,)),

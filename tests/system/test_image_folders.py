@@ -168,9 +168,9 @@ def test_plots_beside_a_table_are_not_an_image_folder(pictures):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("other", "flags", "is_image"), [("price", "", False), ("price", "--features file,price", True), ("id", "", True)]
+    ("other", "flags", "is_image"), [("price", "", True), ("price", "--exclude file", False), ("id", "", True)]
 )
-def test_file_names_beside_other_features_are_images_only_on_request(pictures, other, flags, is_image):
+def test_file_names_beside_other_features_are_images_unless_excluded(pictures, other, flags, is_image):
     rows = [{"file": str(path), other: k, "label": path.parent.name} for k, path in enumerate(pictures)]
     pq.write_table(pa.Table.from_pylist(rows), "rows.parquet")
     run(f"init --data rows.parquet --label label {flags}")

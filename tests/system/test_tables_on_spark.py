@@ -134,7 +134,7 @@ def test_sparse_embedding_updates_match_one_worker(spark: SparkSession, strategy
     rng = np.random.default_rng(0)
     item = rng.permutation(10_000) % 8_000
     table = pa.table({"item": [f"i{i}" for i in item], "x": rng.normal(size=len(item)), "y": item % 2})
-    spec, known = DataSpec(("item", "x"), "y"), list[bool]()
+    spec, known = DataSpec(("item", "x"), "y", min_category_count=1), list[bool]()
     training = Training(epochs=1, batch_size=900, steps_per_epoch=4, dtype="float64")
     settings: dict[str, Any] = {"optimizer": AdaGrad(0.05), "training": training}
     settings["on_start"] = lambda task: known.append(task.sparse_embeddings is not None)
@@ -153,7 +153,8 @@ def test_embedding_checkpoints_are_incremental(spark: SparkSession, tmp_path: Pa
     plan = sparkdl.CheckpointPlan(str(tmp_path), every_steps=1, keep_last=9)
     training = Training(epochs=1, batch_size=500, steps_per_epoch=5)
     settings: dict[str, Any] = {"strategy": AllReduce(), "workers": 2, "training": training, "checkpoints": plan}
-    expected = sparkdl.fit(frame, "wide_deep", DataSpec(("item",), "y"), **settings)
+    spec = DataSpec(("item",), "y", min_category_count=1)
+    expected = sparkdl.fit(frame, "wide_deep", spec, **settings)
     folders = [tmp_path / f"step-{step:08d}" for step in range(1, 6)]
     states = [json.loads((folder / "state.json").read_text()) for folder in folders]
     assert [state.get("builds_on", {}).get("name") for state in states[:3]] == [None, "step-00000001", "step-00000001"]
@@ -161,5 +162,5 @@ def test_embedding_checkpoints_are_incremental(spark: SparkSession, tmp_path: Pa
     assert sizes[1] < sizes[0] / 3
     for folder in folders[3:]:
         shutil.rmtree(folder)
-    actual = sparkdl.fit(frame, "wide_deep", DataSpec(("item",), "y"), **settings)
+    actual = sparkdl.fit(frame, "wide_deep", spec, **settings)
     assert actual.params.tobytes() == expected.params.tobytes()

@@ -241,7 +241,7 @@ def test_model_resumes_saves_and_compares_without_the_function(tmp_path):
     loaded = sparkdl.load(tmp_path / "model")
     assert loaded.evaluate(VALID, metrics=[f1_loss])["f1_loss"] == model.history[-1]["val_f1_loss"]
     assert "f1_loss is left out" in str(sparkdl.compare([model, model], VALID))
-    assert "f1_loss" in str(model.report(VALID))
+    assert "f1_loss" in model.report(VALID).html
 
 
 def test_mistakes_in_a_function_are_named(caplog):
