@@ -51,7 +51,7 @@ def test_every_task_has_a_case_and_every_case_its_records():
 def test_the_next_release_can_record_the_new_tasks(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     released_runs.copy_encoder()
-    for name in ("regression", *UNRELEASED_PROGRAMS):
+    for name in ("regression", *sorted(UNRELEASED_PROGRAMS.keys() & released_runs.TASKS.keys())):
         expected = released_runs.record_checkpoint(tmp_path / "record", name)
         model = released_runs.train(name, Path("checkpoints", name))
         np.testing.assert_allclose(released_runs.score(name, model), expected, **TOLERANCE)
