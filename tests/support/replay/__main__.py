@@ -20,12 +20,14 @@ from sparkdl._base.versions import tomllib
 from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.compiled.fingerprint import cpu_features, list_portable_settings
 from tests.support.history import extract_commit, find_commit
+from tests.support.quality import UNRELEASED_PROGRAMS
 from tests.support.replay.fits import FITS, select_fits
 from tests.support.spark_processes import ROOT, environment
 
 SETTINGS = ".ci/replay.toml"
 TIMEOUT_S = 1800
 QUALITY_TEST = "tests/quality/test_released_quality.py::test_program_is_no_worse_than_in_any_release"
+UNRELEASED_TEST = "tests/unit/compat/test_quality_records.py::test_unreleased_programs_keep_their_limits"
 
 
 def choose_target():
@@ -110,7 +112,7 @@ def run_quality_programs(fits):
     if not programs:
         return 0
     print(f"Running the quality programs of the declared fits: {', '.join(programs)}", flush=True)
-    tests = [f"{QUALITY_TEST}[{program}]" for program in programs]
+    tests = sorted({UNRELEASED_TEST if each in UNRELEASED_PROGRAMS else f"{QUALITY_TEST}[{each}]" for each in programs})
     command = [sys.executable, "-m", "pytest", "-n", str(min(2, len(tests))), "--dist", "load", *tests]
     return subprocess.run(command, cwd=ROOT, check=False).returncode
 
