@@ -7,6 +7,7 @@ import importlib
 import inspect
 import re
 import textwrap
+import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
@@ -16,7 +17,6 @@ from docs.flag_reference import render_flags
 from sparkdl import config, errors
 from sparkdl._base.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
 from sparkdl._base.codec.schema import ClassRegistry
-from sparkdl._base.versions import tomllib
 from sparkdl.config.choices import SCHEMA
 from sparkdl.nn.zoo import ZOO
 from sparkdl.strategies.compatibility import CONFLICTS

@@ -46,12 +46,12 @@ class Server:
     votes: frozenset[Message] = frozenset()
     decision: Assignment | None = None
 
-    def propose(self) -> tuple["Server", Message]:
+    def propose(self) -> tuple[Server, Message]:
         """Start a ballot above all that this server has seen."""
         ballot = (max(self.promised, self.ballot) // self.size + 1) * self.size + self.rank
         return replace(self, ballot=ballot), Message(PREPARE, self.rank, ballot)
 
-    def receive(self, message: Message) -> tuple["Server", Message | None]:
+    def receive(self, message: Message) -> tuple[Server, Message | None]:
         """Return the next state, and the reply if there is one."""
         kind, _, ballot, _, value = message
         if kind == PREPARE and ballot > self.promised:

@@ -5,7 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-UV_VERSION=0.14.0
+UV_VERSION=0.14.1
 python=.venv/bin/python
 pip_install() { "$python" -m pip install -qq --no-compile --disable-pip-version-check "$@"; }
 

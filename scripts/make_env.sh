@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Create .venv with the extras given as arguments, or add the missing ones. Reinstall everything if pyproject.toml or
-# constraints.txt has changed. PYTHON selects the interpreter. The pins of constraints.txt need Python 3.11 or newer.
+# constraints.txt has changed. PYTHON selects the interpreter. By default it is that of .python-version.
 set -eu
 cd "$(dirname "$0")/.."
 
 venv=.venv
 stamp=$venv/.installed # line 1: checksum of the requirements; line 2: installed extras
 wanted="$(cat pyproject.toml constraints.txt | cksum) $PWD"
-usable() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
+usable() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; }
 
 made='' extras=''
 [ -f "$stamp" ] && { read -r made && read -r extras; } <"$stamp" || true
@@ -18,12 +18,12 @@ done
 [ -z "$missing" ] && usable "$venv/bin/python" && exit 0
 
 if ! { usable "$venv/bin/python" && "$venv/bin/python" -m pip --version; } >/dev/null 2>&1; then # missing or incomplete
-  for python in ${PYTHON:-python3.11 python3.12 python3.13 python3.14 python3}; do
+  for python in ${PYTHON:-python$(cat .python-version) python3}; do
     usable "$python" && break
     python=
   done
   if [ -z "$python" ]; then
-    echo "The development environment requires Python 3.11 or newer. Install it, or select it with: make env PYTHON=/path/to/python" >&2
+    echo "The development environment requires Python 3.14 or newer. Install it, or select it with: make env PYTHON=/path/to/python" >&2
     exit 1
   fi
   if ! output=$("$python" -m venv --clear "$venv" 2>&1); then

@@ -16,10 +16,9 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-
-from sparkdl._base.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / ".venv-extras"

@@ -11,11 +11,10 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 TICK_S = 1.0  # between the updates of a display
 LINE_S = 10.0  # least time between logged lines; it grows with the elapsed time
@@ -55,7 +54,7 @@ COUNTER = ContextVar[RowCounter | None]("row_counter", default=None)
 
 
 @contextmanager
-def use_value(variable: ContextVar[T], value: T) -> Iterator[None]:
+def use_value[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Set a context variable for the duration of a block."""
     token = variable.set(value)
     try:

@@ -46,23 +46,23 @@ def is_omitted(value: object) -> bool:
     return type(value) in _MARKS.values()
 
 
-def apply_default(value: _T, default: _T) -> _T:
+def apply_default[T](value: _T, default: _T) -> _T:
     """Return the value of a setting, or `default` if the setting was omitted."""
     return default if is_omitted(value) else value
 
 
-def apply_defaults(settings: _T, **defaults: Any) -> _T:
+def apply_defaults[T](settings: _T, **defaults: Any) -> _T:
     """Return a dataclass whose omitted fields have the values in `defaults`."""
     values = {name: value for name, value in defaults.items() if is_omitted(getattr(settings, name))}
     return replace(settings, **values) if values else settings  # type: ignore[type-var]
 
 
-def suggest_defaults(settings: _T, **defaults: Any) -> _T:
+def suggest_defaults[T](settings: _T, **defaults: Any) -> _T:
     """Apply defaults that a stored model may still replace."""
     return apply_defaults(settings, **{name: _mark(value) for name, value in defaults.items()})
 
 
-def copy_mark(original: object, converted: _T) -> _T:
+def copy_mark[T](original: object, converted: _T) -> _T:
     """Return the converted form of a value, marked as omitted if the original is."""
     return _mark(converted) if is_omitted(original) else converted
 

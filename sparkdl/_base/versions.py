@@ -6,11 +6,9 @@ This is the only module that branches on a version. It must stay importable on u
 
 from __future__ import annotations
 
-import enum
 import os
 import re
 import sys
-from datetime import datetime
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -18,12 +16,11 @@ from sparkdl.errors import ConfigError, MissingDependencyError
 
 if TYPE_CHECKING:
     import pyarrow as pa
-    import tomllib as tomllib
     from pyspark.sql import Column, DataFrame, SparkSession
     from pyspark.sql.types import DataType, StructType
 
 
-PYTHON = (3, 10)
+PYTHON = (3, 14)
 SPARK = (3, 5)
 FIRST_UNSUPPORTED_SPARK = (5, 0)
 
@@ -92,44 +89,6 @@ def list_spark_requirements(release: str, python: tuple[int, int]) -> list[str]:
 
 def _format_version(version: tuple[int, ...]) -> str:
     return ".".join(map(str, version))
-
-
-# Python 3.10
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> Any:
-        """Import `tomllib` (`tomli` on Python 3.10) on first use, because executors do not need it."""
-        if name != "tomllib":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return __import__("tomllib" if sys.version_info >= (3, 11) else "tomli")
-
-
-class StrEnum(str, enum.Enum):
-    """An enum whose members are strings and print as their values, like `enum.StrEnum` in Python 3.11."""
-
-    def __str__(self) -> str:
-        return str(self.value)
-
-
-def add_note(error: BaseException, note: str) -> None:
-    """Append a note to `error.__notes__`. Python 3.10 keeps the note but omits it from tracebacks."""
-    error.__notes__ = [*getattr(error, "__notes__", ()), note]
-
-
-def parse_datetime(text: str) -> datetime:
-    """Parse an ISO 8601 timestamp, raising ValueError if it is invalid.
-
-    Unlike `datetime.fromisoformat` in Python 3.10, this accepts "Z", offsets such as "+01" and "+0100", dates and times
-    without separators, and any number of fractional digits.
-    """
-    time = r"(\d\d)(?::?(\d\d)(?::?(\d\d)(?:[.,](\d+))?)?)?(?:(Z)|([+-]\d\d)(?::?(\d\d))?)?"
-    match = re.fullmatch(rf"(\d{{4}})(-?)(\d\d)\2(\d\d)(?:[T ]{time})?", text)
-    if match is not None:
-        year, _, month, day, hour, minute, second, fraction, utc, zone_hours, zone_minutes = match.groups("")
-        zone = f"{zone_hours or '+00'}:{zone_minutes:0>2}" if utc or zone_hours else ""
-        text = f"{year}-{month}-{day}T{hour:0>2}:{minute:0>2}:{second:0>2}.{fraction[:6]:0<6}{zone}"
-    return datetime.fromisoformat(text)
 
 
 # Spark 3.5, and changes within 4.x

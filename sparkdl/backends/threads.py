@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from sparkdl.backends import base
 from sparkdl.comm import Transport, TransportOptions, in_process_group
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class _InProcessBroadcast(Generic[T]):
+class _InProcessBroadcast[T]:
     value: T
 
     def read_once(self) -> T:

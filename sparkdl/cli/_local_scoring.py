@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 MAX_PART_ROWS = 1024
 SUFFIX = ".arrows"  # of files whose names start with "_", so that Spark's readers skip them
 
-Results = Generator[tuple[pa.RecordBatch, pa.StructArray], None, None]  # input batches with their predictions
+Results = Generator[tuple[pa.RecordBatch, pa.StructArray]]  # input batches with their predictions
 
 
 @contextmanager

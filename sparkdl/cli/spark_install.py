@@ -99,7 +99,7 @@ def _read_shell_words(script: Path, variables: dict[str, str]) -> list[str]:
         with script.open(encoding="utf-8") as file:
             text = re.sub(r"(?m)(^|\s)#.*|\\\n", " ", file.read(MAX_WRAPPER_BYTES))
         words = shlex.split(text.replace(";", " "))
-    except (OSError, ValueError):  # not a script
+    except OSError, ValueError:  # not a script
         return []
     assigned: dict[str, str] = {}
     expanded = []

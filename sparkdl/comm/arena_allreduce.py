@@ -21,7 +21,6 @@ import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
 from sparkdl._base.typing import Array
-from sparkdl._base.versions import add_note
 from sparkdl.comm.executor import REDUCERS, compile_schedule, execute_schedule
 from sparkdl.comm.schedules import CollectiveSchedule
 from sparkdl.comm.schedules.base import _RankSubsetSchedule, split_range
@@ -63,7 +62,7 @@ class SharedMemoryAllreduce:
             else:
                 _PipelinedAllreduce(t, t.arena, layout, self.between, vec, op, tag).run()
         except CommError as error:
-            add_note(error, f"rank {t.rank}: shared-memory allreduce of {vec.size} elements failed")
+            error.add_note(f"rank {t.rank}: shared-memory allreduce of {vec.size} elements failed")
             raise
 
 

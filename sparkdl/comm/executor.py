@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl._base.versions import add_note
 from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
 from sparkdl.comm.transport.base import SendHandle, Transport
 from sparkdl.comm.transport.errors import NO_DATA, CommError, Op
@@ -163,5 +162,5 @@ def execute_schedule(t: Transport, program: CompiledSchedule, vec: Array, op: Op
                 else:
                     REDUCERS[op](other, own, out=own)
     except CommError as error:
-        add_note(error, f"rank {t.rank}: failed to {act.value} elements {a} to {b} of {vec.size}, with rank {peer}")
+        error.add_note(f"rank {t.rank}: failed to {act.value} elements {a} to {b} of {vec.size}, with rank {peer}")
         raise

@@ -9,13 +9,11 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from sparkdl.compiled.subnormals import is_flushing, restore_mode, start_flushing
-
-T = TypeVar("T")
 
 
 class _ThreadState(threading.local):
@@ -73,7 +71,7 @@ def _create_blas_substitutes(pid: int) -> tuple[Executor, int]:
     return ThreadPoolExecutor(count, "sparkdl-products"), count
 
 
-def run_in_parts(
+def run_in_parts[T](
     function: Callable[[int, int], T], size: int, multiple: int, helpers: tuple[Executor, int], threads: int
 ) -> list[T]:
     """Split range(size) at multiples of `multiple`, and return `function(start, stop)` of each part, run in parallel.

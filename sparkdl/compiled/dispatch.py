@@ -111,18 +111,18 @@ def is_left_to_size() -> bool:
     return are_kernels_requested() and not _override and os.environ.get("SPARKDL_COMPILED") != "1"
 
 
-def iterate_with_numpy(items: Iterator[R]) -> Generator[R, None, None]:
+def iterate_with_numpy[R](items: Iterator[R]) -> Generator[R]:
     """Compute each item as a small job. Unlike a `with` block in a generator, this ends whenever the caller runs."""
     while (item := _call_with_numpy(next, items, None)) is not None:
         yield item
 
 
-def inherit_kernels(function: Callable[P, R]) -> Callable[P, R]:
+def inherit_kernels[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Wrap a function that another thread or process runs, so that it uses NumPy if the calling thread does."""
     return functools.partial(_call_with_numpy, function) if is_small_job() else function
 
 
-def _call_with_numpy(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+def _call_with_numpy[**P, R](function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     with use_numpy_if(True):
         return function(*args, **kwargs)
 

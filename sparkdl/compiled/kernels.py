@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -18,8 +18,6 @@ from sparkdl._base.typing import Array
 from sparkdl.compiled.cache import KernelCache
 from sparkdl.compiled.fingerprint import hash_source
 from sparkdl.compiled.jit import create_dispatcher
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 KERNEL_DTYPES = ("float32", "float64")
 
@@ -130,7 +128,7 @@ def get_entry_point(function: Callable[..., Any], dtype: np.dtype[Any]) -> Calla
     return wrapper._entry_points[dtype.char]
 
 
-def kernel(function: F) -> F:
+def kernel[F: Callable[..., Any]](function: F) -> F:
     """Turn a function into a numba kernel for float32 and float64, with fast-math optimizations.
 
     Args:
@@ -142,7 +140,7 @@ def kernel(function: F) -> F:
     return _register_kernel(function)
 
 
-def kernel_without_fastmath(function: F) -> F:
+def kernel_without_fastmath[F: Callable[..., Any]](function: F) -> F:
     """Turn a function into a numba kernel without fast-math, so that it rounds identically on every CPU.
 
     Args:
@@ -154,7 +152,7 @@ def kernel_without_fastmath(function: F) -> F:
     return _register_kernel(function, exact=True)
 
 
-def float32_kernel(function: F) -> F:
+def float32_kernel[F: Callable[..., Any]](function: F) -> F:
     """Turn a function into a numba kernel for float32 only.
 
     Args:
@@ -166,7 +164,7 @@ def float32_kernel(function: F) -> F:
     return _register_kernel(function, dtypes=("float32",))
 
 
-def subroutine(function: F) -> F:
+def subroutine[F: Callable[..., Any]](function: F) -> F:
     """Compile a large helper function once, instead of into every kernel that calls it.
 
     Args:
@@ -179,7 +177,7 @@ def subroutine(function: F) -> F:
     return _register_subroutine(function, KERNEL_DTYPES)
 
 
-def float32_subroutine(function: F) -> F:
+def float32_subroutine[F: Callable[..., Any]](function: F) -> F:
     """Define a `subroutine` for float32 only."""
     return _register_subroutine(function, ("float32",))
 
@@ -189,7 +187,7 @@ def get_subroutine_address(function: Callable[..., Any], dtype: str) -> int:
     return _SUBROUTINES[id(function)].get_address(dtype)
 
 
-def _register_subroutine(function: F, dtypes: tuple[str, ...]) -> F:
+def _register_subroutine[F: Callable[..., Any]](function: F, dtypes: tuple[str, ...]) -> F:
     from numba import types
     from numba.core import cgutils
     from numba.extending import intrinsic
@@ -213,7 +211,7 @@ def _register_subroutine(function: F, dtypes: tuple[str, ...]) -> F:
     return cast(F, operation)
 
 
-def inline(function: F) -> F:
+def inline[F: Callable[..., Any]](function: F) -> F:
     """Compile a helper function into the kernels that call it.
 
     Args:
@@ -227,7 +225,7 @@ def inline(function: F) -> F:
     return register_jitable(fastmath=FAST_MATH, error_model="numpy", forceinline=True, no_cfunc_wrapper=True)(function)
 
 
-def exact_inline(function: F) -> F:
+def exact_inline[F: Callable[..., Any]](function: F) -> F:
     """Define an `inline` function without fast-math."""
     from numba.extending import register_jitable
 
@@ -250,7 +248,9 @@ def supports_dtypes(*arrays: Array) -> bool:
     return dtype.char in "fd" and dtype.isnative
 
 
-def _register_kernel(function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL_DTYPES) -> F:
+def _register_kernel[F: Callable[..., Any]](
+    function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL_DTYPES
+) -> F:
     module, cache = function.__module__, None
     if module.startswith("sparkdl."):  # hash now, in case the package is upgraded before the first call
         variant = function.__globals__.get("CACHE_VARIANT", "")

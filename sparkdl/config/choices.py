@@ -265,7 +265,7 @@ def _convert_network_builder_arguments(
 def _resolve_type_hints(builder: Callable[..., Any]) -> dict[str, Any]:
     try:
         return get_type_hints(builder, include_extras=True)
-    except (NameError, TypeError):  # the annotations are missing or cannot be resolved at run time
+    except NameError, TypeError:  # the annotations are missing or cannot be resolved at run time
         return {}
 
 

@@ -6,6 +6,7 @@ import copy
 import json
 import os
 import re
+import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from datetime import date, time
@@ -17,7 +18,6 @@ from sparkdl._base.codec.location import ConfigLocation, OverriddenConfigSection
 from sparkdl._base.credentials import redact
 from sparkdl._base.fields import PATH, PretrainedName
 from sparkdl._base.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
-from sparkdl._base.versions import tomllib
 from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network

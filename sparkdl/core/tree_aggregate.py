@@ -12,12 +12,10 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial, reduce
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from sparkdl._base.typing import Array
 from sparkdl.core.interfaces import Broadcast, Gradient, Stats, TreeSum, Update
-
-T = TypeVar("T")
 
 
 def step(
@@ -33,7 +31,7 @@ def step(
     return update(total)
 
 
-def tree_sum(values: Any, plus: Callable[[T, T], T], depth: int) -> T:
+def tree_sum[T](values: Any, plus: Callable[[T, T], T], depth: int) -> T:
     """Sum an RDD with one value per partition, through at most depth - 1 shuffles and then the driver.
 
     Each node of the tree adds its children in partition order. `RDD.treeAggregate` adds values in their order of
@@ -55,17 +53,17 @@ def compute_fan_in(count: int, depth: int) -> int:
     return max(2, math.ceil(math.pow(count, 1 / depth)))
 
 
-def _key_by_partition_index(index: int, values: Iterable[T]) -> Iterator[tuple[int, T]]:
+def _key_by_partition_index[T](index: int, values: Iterable[T]) -> Iterator[tuple[int, T]]:
     return ((index, value) for value in values)
 
 
-def _key_by_parent(fan_in: int, node: tuple[int, T]) -> tuple[int, tuple[int, T]]:
+def _key_by_parent[T](fan_in: int, node: tuple[int, T]) -> tuple[int, tuple[int, T]]:
     return node[0] // fan_in, node
 
 
-def _sum_children(plus: Callable[[T, T], T], parent: int, children: Iterable[Any]) -> Iterator[tuple[int, T]]:
+def _sum_children[T](plus: Callable[[T, T], T], parent: int, children: Iterable[Any]) -> Iterator[tuple[int, T]]:
     yield parent, _sum_in_order(plus, (node for _, node in children))
 
 
-def _sum_in_order(plus: Callable[[T, T], T], nodes: Iterable[tuple[int, T]]) -> T:
+def _sum_in_order[T](plus: Callable[[T, T], T], nodes: Iterable[tuple[int, T]]) -> T:
     return reduce(plus, (value for _, value in sorted(nodes, key=itemgetter(0))))

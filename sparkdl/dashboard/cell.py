@@ -9,9 +9,7 @@ import time
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from sparkdl._base.logs import inform
 from sparkdl.dashboard.card import MAX_TEXT_CHARS, FitNotes, render_fit

@@ -9,10 +9,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.credentials import redact_text
 from sparkdl.dashboard.diagnostics import diagnose_performance
@@ -31,7 +30,6 @@ FORMAT_VERSION = 1
 MAX_MESSAGES = 50
 BRIEF_RECORDS = 30
 Status = Literal["preparing", "training", "finishing", "done", "stopped", "failed"]
-F = TypeVar("F", bound=Callable[..., None])
 _numbers = itertools.count(1)
 
 
@@ -50,7 +48,7 @@ def build_dashboard_data_from_history(name: str, history: History, fit_metadata:
     return collector.to_json() | {"about": fit_metadata, "seconds": round_for_display(float(seconds)), "began": None}
 
 
-def _log_and_suppress_errors(method: F) -> F:
+def _log_and_suppress_errors[F: Callable[..., None]](method: F) -> F:
     """Wrap a method to log its exceptions, so that a dashboard failure never fails the fit."""
 
     @functools.wraps(method)

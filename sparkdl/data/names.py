@@ -9,14 +9,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.schema import require_columns_exactly_once
 
-Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
 ListUnused = Callable[[Sequence[str]], Collection[str]]  # all column names -> those that need no type
 
 
@@ -112,7 +111,9 @@ def unify_spellings(files: Collection[Sequence[str]]) -> dict[str, str]:
     return {name: name if name.lower() in twins else first.setdefault(name.lower(), name) for name in spellings}
 
 
-def match_batch(rows: Rows, names: Collection[str], case_sensitive: bool = False) -> Rows:
+def match_batch[Rows: (pa.Table, pa.RecordBatch)](
+    rows: Rows, names: Collection[str], case_sensitive: bool = False
+) -> Rows:
     """Respell the columns of Arrow data as in `names`, and append the fields of structs that are named."""
     if set(rows.schema.names).issuperset(names):
         return rows

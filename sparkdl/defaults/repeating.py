@@ -53,7 +53,7 @@ def record_arguments(arguments: Mapping[str, Any], reader_options: Mapping[str, 
             continue
         try:
             values[name] = _record_argument(name, value)
-        except (AttributeError, TypeError, ValueError):
+        except AttributeError, TypeError, ValueError:
             missing.append(name)
     return {"values": values, "missing": missing, **redact({"options": dict(reader_options)})}
 

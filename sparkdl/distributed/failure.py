@@ -6,12 +6,9 @@ import traceback
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from sparkdl import errors
-from sparkdl._base.versions import add_note
 from sparkdl.backends.errors import DriverUnreachableError, WorkerExitError
 from sparkdl.comm import CommError
 from sparkdl.comm.descriptors import find_descriptor_error
@@ -134,7 +131,7 @@ class FailureEvidence:
             error: Exception = cls(failure.text)
         else:
             error = TrainingError(f"{self._describe_rank(rank)} failed: {failure.kind}: {failure.text}")
-        add_note(error, f"On {self._describe_rank(rank)}:\n{failure.traceback}")
+        error.add_note(f"On {self._describe_rank(rank)}:\n{failure.traceback}")
         return LaunchFailure(error, failure.transient, failure.missing)
 
     def _build_lost_rank_error(self, rank: int) -> TrainingError:
@@ -147,7 +144,7 @@ class FailureEvidence:
             f"{self._describe_rank(rank)} was {status}: {self.lost.get(rank) or report or 'it does not answer'}"
         )
         if report is not None:
-            add_note(error, f"Reported by another rank: {report}")
+            error.add_note(f"Reported by another rank: {report}")
         return error
 
     def _describe_rank(self, rank: int) -> str:

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from py4j.protocol import Py4JError
 from pyspark import SparkContext, cloudpickle
@@ -25,14 +25,12 @@ from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import SparkJobTracker
 from sparkdl.spark.slots import read_task_cpus, uses_dynamic_allocation
 
-T = TypeVar("T")
-
 JOB_S = 60.0  # timeout of a probe job
 SCALE_UP_S = 120.0  # extra time for executors to start under dynamic allocation
 START_TIMEOUT_S = 30.0  # for executors to register
 
 
-def run_in_spark_tasks(
+def run_in_spark_tasks[T](
     context: SparkContext, fn: Callable[[Iterable[int]], Iterator[T]], count: int, *, barrier: bool = False
 ) -> list[T]:
     """Run `fn` in `count` Spark tasks and collect what it yields.

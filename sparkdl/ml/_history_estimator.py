@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Self
 
 from pyspark.ml.param.shared import HasSeed
 from pyspark.sql import DataFrame
-from typing_extensions import Self
 
 from sparkdl._base.text import format_suggestion
 from sparkdl.api.model import TrainedModel

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar, get_args
+from typing import Any, Self, get_args
 
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
-from typing_extensions import Self
 
 from sparkdl._base.typing import Shape
 from sparkdl.config.choices import ModelConfig
@@ -17,7 +16,6 @@ from sparkdl.ml.objects import make_param_converter
 from sparkdl.nn import Layer
 from sparkdl.train.config import Effort
 
-C = TypeVar("C", bound=type)
 NameOrDict = str | Mapping[str, Any]
 NetworkLike = Layer | NameOrDict | Sequence[Layer | NameOrDict] | ModelConfig | Callable[[Shape, int], Layer]
 
@@ -33,21 +31,21 @@ PARAM_HINTS = {
 }
 
 
-def add_param_getters(cls: C) -> C:
+def add_param_getters[C: type](cls: C) -> C:
     """Class decorator that adds a missing `getX` method for each param `x`."""
     return _add_param_accessors(
         cls, "get", lambda name: lambda self: self.getOrDefault(name), "Return the value of `{}`."
     )
 
 
-def add_param_setters(cls: C) -> C:
+def add_param_setters[C: type](cls: C) -> C:
     """Class decorator that adds a missing `setX` method for each param `x`."""
     return _add_param_accessors(
         cls, "set", lambda name: lambda self, value: self._set(**{name: value}), "Set the param `{}`."
     )
 
 
-def _add_param_accessors(cls: C, prefix: str, make_accessor: Callable[[str], Any], doc: str) -> C:
+def _add_param_accessors[C: type](cls: C, prefix: str, make_accessor: Callable[[str], Any], doc: str) -> C:
     for name in [name for name in dir(cls) if isinstance(getattr(cls, name), Param)]:
         method = f"{prefix}{name[0].upper()}{name[1:]}"
         if not hasattr(cls, method):

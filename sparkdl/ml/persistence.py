@@ -12,7 +12,7 @@ import os
 import posixpath
 import re
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyspark.ml.param import Params
 from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, MLWriter
@@ -32,7 +32,6 @@ from sparkdl.train import Metric
 
 log = logging.getLogger(__name__)
 
-S = TypeVar("S", bound=Params)
 
 FORMAT_VERSION = 2  # version 2 added the indexByLabel param
 SEARCH_RESULTS = ("trials", "bestSettings")  # attributes of a search model that are stored in the metadata
@@ -134,7 +133,7 @@ class StageWriter(MLWriter):
         return values, initial
 
 
-class StageReader(MLReader[Any], Generic[S]):
+class StageReader[S: Params](MLReader[Any]):
     """MLReader for sparkdl's estimators and models."""
 
     def __init__(self, cls: type[S]) -> None:

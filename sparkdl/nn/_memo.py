@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def memoize(tree: Mapping[str, Any], key: object, build: Callable[[Any], T]) -> T:
+def memoize[T](tree: Mapping[str, Any], key: object, build: Callable[[Any], T]) -> T:
     """Return `build(tree)`, computed once if the parameters or gradients `tree` belong to a replayed plan.
 
     The result may depend on the identity, shape and address of the tree's arrays, but not on their values.

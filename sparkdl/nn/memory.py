@@ -92,7 +92,7 @@ def _resize(model: Model, sizes: Mapping[int, int]) -> Model | None:
     try:
         resized = replace(model, net=_substitute(model.net, sizes), in_shape=_substitute(model.in_shape, sizes))
         return resized if resized.layout.size else None
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         return None
 
 

@@ -65,7 +65,7 @@ def to_height_width(name: str, value: Any, least: int = 1) -> Pair:
     try:
         first, second = value if isinstance(value, tuple | list) else (value, value)
         result = operator.index(first), operator.index(second)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         result = (least - 1, least - 1)
     if min(result) < least:
         raise InvalidValueError(
@@ -93,7 +93,7 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
             (top, bottom), (left, right) = sides
             return to_height_width("padding", (top, bottom), 0), to_height_width("padding", (left, right), 0)
         ph, pw = to_height_width("padding", sides, 0)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidValueError(
             f'padding must be "same", "valid", p, (ph, pw) or ((top, bottom), (left, right)), all >= 0; got {padding!r}'
         ) from None

@@ -494,7 +494,7 @@ def _describes_model(files: Files, path: str) -> bool:
     """Return whether a file is the configuration of a model or an adapter, and not that of some other program."""
     try:
         return not {"model_type", "peft_type", "architecture"}.isdisjoint(json.loads(files.read_bytes(path)))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
 
 

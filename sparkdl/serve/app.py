@@ -137,7 +137,7 @@ class ScoringApp:
         try:
             body = await asyncio.wait_for(self._read_body(request), self._limits.timeout_s)
             return await asyncio.get_running_loop().run_in_executor(self._executor, self._score, body, media_type)
-        except (asyncio.TimeoutError, ClientDisconnect):
+        except TimeoutError, ClientDisconnect:
             message = "The request body did not arrive. Send it again."
             raise _Refusal(HTTPStatus.REQUEST_TIMEOUT, message, closes=True) from None
         finally:

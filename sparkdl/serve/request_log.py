@@ -77,7 +77,7 @@ class RequestLog:
         files: Files,
         path: str,
         layout: LogLayout,
-        clock: Callable[[], dt.datetime] = lambda: dt.datetime.now(dt.timezone.utc),
+        clock: Callable[[], dt.datetime] = lambda: dt.datetime.now(dt.UTC),
         *,
         board: Board | None = None,
         keep_days: float | None = None,

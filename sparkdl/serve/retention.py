@@ -37,6 +37,6 @@ def _find_end(folder: str) -> dt.datetime | None:
         return None
     try:
         start = dt.datetime.fromisoformat(match[1] + (match[2] or ""))
-        return start.replace(tzinfo=dt.timezone.utc) + dt.timedelta(hours=1 if match[2] else 24)
-    except (ValueError, OverflowError):
+        return start.replace(tzinfo=dt.UTC) + dt.timedelta(hours=1 if match[2] else 24)
+    except ValueError, OverflowError:
         return None

@@ -7,7 +7,7 @@ import math
 import re
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
@@ -18,8 +18,6 @@ MAX_ADDED_ROWS = 256
 MAX_OTHER_FIELDS = 256  # among which a misspelled column is sought
 NULL_REMEDY = "Send null for a missing value, or serve with --allow-omitted."
 SURROGATE = re.compile("[\ud800-\udfff]")
-
-T = TypeVar("T")
 
 
 def require_fields(rows: Sequence[Row], columns: Sequence[str], remedy: str = NULL_REMEDY) -> None:
@@ -80,7 +78,7 @@ def _write_number(value: Any) -> Any:
     return None if isinstance(value, float) and math.isnan(value) else json.dumps(value)
 
 
-def score_readable_rows(
+def score_readable_rows[T](
     score: Callable[[list[Row]], T], rows: list[Row], columns: Sequence[str]
 ) -> list[tuple[list[int], T]]:
     """Apply `score` to parts of `rows`, and leave out the rows that make it raise DataError.

@@ -88,7 +88,7 @@ def _supervise(pipes: list[Connection], stopped: socket.socket, on_ready: Callab
         rank = next(rank for rank, pipe in enumerate(pipes) if pipe in readable)
         try:
             error = pipes[rank].recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             log.error("worker %d has ended; stopping the others", rank)
             return rank
         if error is not None:

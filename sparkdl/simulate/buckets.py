@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed

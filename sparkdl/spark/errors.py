@@ -6,7 +6,6 @@ import re
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from pyspark.errors import PySparkException, PythonException
 from pyspark.sql import SparkSession
@@ -20,8 +19,6 @@ from sparkdl._base.spark_settings import read_setting
 from sparkdl.errors import Cancelled, DataError, TrainingError
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_worker_python
-
-T = TypeVar("T")
 
 SPARK_ERRORS: tuple[type[Exception], ...] = (Py4JError, PySparkException)  # raised by a failed job
 SPARK_ENDED: tuple[type[Exception], ...] = (*SPARK_ERRORS, OSError)  # raised once the JVM or server has stopped
@@ -62,7 +59,7 @@ def is_failed_rollback(error: BaseException) -> bool:
     return isinstance(error, SPARK_ERRORS) and ROLLBACK.search(str(error)) is not None
 
 
-def retry_failed_rollbacks(run_job: Callable[[], T]) -> T:
+def retry_failed_rollbacks[T](run_job: Callable[[], T]) -> T:
     """Run a job, and repeat it after a failed rollback. The caller must verify results that the job has cached."""
     for _ in range(ROLLBACK_ATTEMPTS - 1):
         try:

@@ -11,14 +11,13 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sparkdl.spark.jobs import _list_executors, get_jvm, locate_cached_partitions
 
 if TYPE_CHECKING:
     from pyspark import RDD, SparkContext
 
-T = TypeVar("T")
 
 EVICTION_S = 10.0
 POLL_S = 0.02
@@ -88,7 +87,7 @@ def assign_executors(holders: Sequence[str | None], executors: Mapping[str, Exec
     return [chosen[part] for part in range(len(holders))]
 
 
-def prefer_executors(rdd: RDD[T], names: Sequence[str], executors: Mapping[str, Executor]) -> RDD[T]:
+def prefer_executors[T](rdd: RDD[T], names: Sequence[str], executors: Mapping[str, Executor]) -> RDD[T]:
     """Return an RDD with one element per partition, such that the task of partition i prefers the executor names[i]."""
     from pyspark import RDD  # absent from the Connect-only client package
 

@@ -10,11 +10,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
-from typing_extensions import Self
 
 from sparkdl._base.logs import inform
 from sparkdl.errors import DataError

@@ -97,7 +97,7 @@ class ArrowFiles:
         kind, paths = self._get_file_info(source).type, (self._to_arrow_path(source), self._to_arrow_path(target))
         try:
             self._fs.move(*paths)
-        except (OSError, NotImplementedError):
+        except OSError, NotImplementedError:
             if kind != fs.FileType.Directory:
                 raise
             # Object stores cannot rename folders, so copy the files one by one.

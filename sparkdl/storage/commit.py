@@ -320,7 +320,7 @@ def _join(*parts: str) -> str:
 def _is_file(files: Files, path: str) -> bool:
     try:
         files.size(path)
-    except (FileNotFoundError, NotADirectoryError, NotARegularFileError):
+    except FileNotFoundError, NotADirectoryError, NotARegularFileError:
         return False
     return True
 

@@ -108,7 +108,7 @@ class Location:
         except OSError:
             try:
                 names = self.files.listdir(self.path)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return None
             return [] if INCOMPLETE in names else names  # an interrupted copy holds nothing to protect
         return None
@@ -182,7 +182,7 @@ class Location:
         for table_format, (log_folder, entry) in TABLE_LOGS.items():
             try:
                 names = self._listdir(posixpath.join(folder, log_folder))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             if entry is None or any(map(entry.fullmatch, names)):
                 return table_format

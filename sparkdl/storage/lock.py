@@ -190,7 +190,7 @@ def _describe_current_process() -> dict[str, Any]:
     """Return this process's host, PID, user, start time and a random token, which identify the owner of a lock file."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # an id without a name, as in many containers
+    except KeyError, OSError:  # an id without a name, as in many containers
         user = str(os.getuid())
     since = datetime.now().astimezone().isoformat(timespec="seconds")
     pid = os.getpid()

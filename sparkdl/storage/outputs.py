@@ -51,7 +51,7 @@ def require_replaceable_file(
         return
     try:
         size = files.size(path)
-    except (FileNotFoundError, NotADirectoryError):  # the write reports a parent that is a file
+    except FileNotFoundError, NotADirectoryError:  # the write reports a parent that is a file
         return
     except NotARegularFileError:
         raise ConfigError(f"The output must be a file, but {redact(path)} is a folder. Choose another path.") from None

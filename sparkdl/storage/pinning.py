@@ -44,7 +44,7 @@ def blame_other_writers(check: Callable[[str], None]) -> Iterator[None]:
     """
     try:
         yield
-    except (ConflictError, Cancelled):
+    except ConflictError, Cancelled:
         raise
     except Exception:
         try:

@@ -7,10 +7,9 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, replace
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.limits import check_memory
 from sparkdl._base.typing import Array, Shape
@@ -59,10 +58,7 @@ class GainSpread(Metric):
         return math.sqrt(max(0, (squares - means**2)[means.argmin()]))
 
 
-SpecT = TypeVar("SpecT", bound=HistorySpec)
-
-
-class HistoryTask(NetworkTask, Generic[SpecT]):
+class HistoryTask[SpecT: HistorySpec](NetworkTask):
     """Base class for tasks that make their examples from histories. Instances are immutable.
 
     A `data` argument is a Spark DataFrame or an Arrow table with the columns of `source`, and a returned frame is of

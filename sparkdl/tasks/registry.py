@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sparkdl._base.lazy import LazyRegistry
 from sparkdl._base.text import format_suggestion
@@ -68,10 +68,8 @@ BUILT_IN = frozenset(TASKS)
 NETWORK_TASKS = LazyRegistry[NetworkTask]({app.network: app.path for app in APPLICATIONS if app.network})
 HISTORY_TASKS: LazyRegistry[HistoryTask[Any]] = LazyRegistry({a.section: a.path for a in APPLICATIONS if a.section})
 
-_TaskType = TypeVar("_TaskType", bound=type[Task])
 
-
-def register_task(cls: _TaskType) -> _TaskType:
+def register_task[TaskType: type[Task]](cls: TaskType) -> TaskType:
     """Make a task available under its name, to `DataSpec.task`, `data.task` and `sparkdl.load`.
 
     Use it as a class decorator. Executors need no registration. Registering a name again replaces the earlier task,

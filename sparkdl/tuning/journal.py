@@ -73,7 +73,7 @@ def read_search_settings(files: Files, folder: str) -> dict[str, Any]:
     """Return the saved settings of the hyperparameter search in `folder`, or {} if they are missing or unreadable."""
     try:
         return dict(upgrade("journal", read_checksummed_json(files, posixpath.join(folder, SEARCH))["about"]))
-    except (OSError, KeyError, TypeError, ValueError):
+    except OSError, KeyError, TypeError, ValueError:
         return {}
 
 

@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.sources import Master, broadcast, create_backend
 from sparkdl.backends import Backend, Shards
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from sparkdl.data.source.frames import ArrowStream
 
-TrainingData: TypeAlias = "DataFrame | pd.DataFrame | ArrowStream | str | os.PathLike[str]"
+type TrainingData = DataFrame | pd.DataFrame | ArrowStream | str | os.PathLike[str]
 
 
 class ShardCache(AbstractContextManager["ShardCache"]):

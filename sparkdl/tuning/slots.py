@@ -138,7 +138,7 @@ class _TrialProcess:
                 outcome: TrialOutcome = self._pipe.recv()
                 return outcome
             reason = f"the trial process did not respond for {timeout_s:.0f} s"
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.join(GRACE_S)
             reason = f"the trial process ended with exit code {self._process.exitcode}"
         self.kill()

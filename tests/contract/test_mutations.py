@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import json
 import re
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,7 +19,6 @@ import pytest
 
 import sparkdl
 from sparkdl import Training
-from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
 from tests.support.draws import draw_cases

@@ -1,6 +1,6 @@
 """Random rows and events for the point-in-time join, and a join that compares every row with every event."""
 
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from zoneinfo import ZoneInfo
 
 import numpy as np
@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 PARIS = ZoneInfo("Europe/Paris")
-START = datetime(2024, 10, 24, tzinfo=timezone.utc)  # three days before the clocks of Paris go back
+START = datetime(2024, 10, 24, tzinfo=UTC)  # three days before the clocks of Paris go back
 # How an instant is stored.
 TIMES = {
     "aware": lambda t: t.astimezone(PARIS),
@@ -45,7 +45,7 @@ def draw_case(seed, times):
 
     rows, events = draw(40, times[0]), draw(150, times[1])
     options = {"latest": int(rng.choice([1, 3, 7, 100])), "delay": float(rng.choice([0, 0, 5 / 24, 1, 2.5]))}
-    expected = join_by_comparing_all(rows, events, PARIS if "aware" in times else timezone.utc, **options)
+    expected = join_by_comparing_all(rows, events, PARIS if "aware" in times else UTC, **options)
     return pa.table(rows), pa.table(events), {"key": ["user", "shop"], "time": "at", **options}, expected
 
 
@@ -59,7 +59,7 @@ def join_by_comparing_all(rows, events, zone, latest, delay):
             lag = timedelta(days=1, microseconds=-1) if type(at) is date else timedelta()
             at = datetime.combine(at, time()) if type(at) is date else at
             if isinstance(at, datetime):
-                at = (at if at.tzinfo else at.replace(tzinfo=zone)).astimezone(timezone.utc)
+                at = (at if at.tzinfo else at.replace(tzinfo=zone)).astimezone(UTC)
             key = None if None in (user, shop, at) else (int(user), shop)
             yield key, at, at + lag if isinstance(at, datetime) else at, (item is None, item or "", number)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ def draw_table(rng: np.random.Generator, rows: int, zone: str, with_lists: bool)
     def pick(choices: list[Any], count: int = rows) -> list[Any]:
         return [choices[i] for i in rng.integers(len(choices), size=count)]
 
-    start = datetime(2024, 1, 1, tzinfo=timezone.utc)
+    start = datetime(2024, 1, 1, tzinfo=UTC)
     instants = [start + timedelta(seconds=int(s)) for s in rng.integers(366 * 86400, size=rows)]
     values = {
         "double": (rng.normal(size=rows).round(6).tolist(), pa.float64()),

@@ -346,7 +346,7 @@ class TestRefusals:
             try:
                 approach(sock)
                 assert sock.recv(1000) == b""
-            except (ConnectionResetError, BrokenPipeError):
+            except ConnectionResetError, BrokenPipeError:
                 pass
             host.admit(1)
             host.admit(2)

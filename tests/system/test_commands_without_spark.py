@@ -6,7 +6,7 @@ import json
 import re
 import subprocess
 import sys
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import numpy as np
@@ -81,7 +81,7 @@ def folder(tmp_path_factory):
         "flag": [True, False, None, True, True],
         "day": [date(2024, 1, 31)] * 5,
         "naive": [datetime(2024, 1, 31, 1, 2, 3, 456000)] * 5,
-        "instant": [datetime(2024, 7, 1, tzinfo=timezone.utc)] * 5,
+        "instant": [datetime(2024, 7, 1, tzinfo=UTC)] * 5,
         "price": [Decimal("1.50")] * 5,
         "small": pa.array([200] * 5, pa.uint8()),
         "tags": [["a", None], [], None, ["é"], ["b"]],

@@ -2,7 +2,7 @@
 
 import random
 import shutil
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pyarrow as pa
@@ -137,7 +137,7 @@ def test_typed_columns_are_identical(tmp_path, file_format):
         "price": pa.array([Decimal("12345678901234567890.10"), None], pa.decimal128(30, 2)),
         "single": pa.array([0.1, float("inf")], pa.float32()),
         "local": [time, datetime(1500, 1, 1)],
-        "instant": [time.replace(tzinfo=timezone.utc), None],
+        "instant": [time.replace(tzinfo=UTC), None],
         "day": [date(9999, 12, 31), date(1500, 1, 1)],
         "bytes": [b"\x00\xff", b""],
         "words": ["", None],
@@ -149,7 +149,7 @@ def test_typed_columns_are_identical(tmp_path, file_format):
     assert (refused.code, "'words' has empty strings" in refused.text) == (3, True), refused.text
     require_success("predict", MODEL, tmp_path / "in.parquet", tmp_path / "out", *options, "part")
     actual = sorted(read_output(tmp_path / "out"), key=lambda row: row["a"])
-    actual[0]["instant"] = actual[0]["instant"].replace(tzinfo=timezone.utc)  # Spark's INT96 has no zone
+    actual[0]["instant"] = actual[0]["instant"].replace(tzinfo=UTC)  # Spark's INT96 has no zone
     assert [{name: row[name] for name in columns} for row in actual] == pa.table(columns).to_pylist()
 
 

@@ -327,7 +327,7 @@ def test_late_jobs_raise_alerts_unless_a_pin_explains_them(project, spark):
     project.score(TRAINED + 1, draw(0))
     result = project.monitor(TRAINED + 11, spark)
     assert ([alert.kind for alert in result.alerts], result.exit_code) == (["stale_predictions", "stale_retraining"], 6)
-    assert dt.datetime.fromisoformat(result.to_json()["checked"]).tzinfo == dt.timezone.utc
+    assert dt.datetime.fromisoformat(result.to_json()["checked"]).tzinfo == dt.UTC
     assert not project.monitor(TRAINED + 4, spark).alerts
     project.registry.pin("year-end freeze")
     result = project.monitor(TRAINED + 11, spark, "monitor.max_prediction_lag=10")

@@ -6,7 +6,7 @@ import json
 import subprocess
 import sys
 from collections import namedtuple
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from enum import Enum
 from http import HTTPStatus
 
@@ -167,7 +167,7 @@ def test_a_spark_context_needs_no_session(tmp_path) -> None:
         ([1.0, None], {"x": [1.0, None]}),
         (np.eye(2), {"x": [[1.0, 0.0], [0.0, 1.0]]}),
         (DENSE, {"x": DENSE}),
-        (Row(t=pd.Timestamp(0, tz=timezone.utc)), {"t": datetime(1970, 1, 1, tzinfo=timezone.utc)}),
+        (Row(t=pd.Timestamp(0, tz=UTC)), {"t": datetime(1970, 1, 1, tzinfo=UTC)}),
         ({"t": np.array([0, "NaT"], "M8[ns]")}, {"t": [datetime(1970, 1, 1), None]}),
         ({"t": [np.timedelta64(10**9, "ns"), pd.Timedelta(-1, "s")]}, {"t": [timedelta(0, 1), timedelta(0, -1)]}),
         (

@@ -2,7 +2,7 @@
 
 import json
 import random
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.long
 
 LAST = {"int": "999", "date": "2999-01-01", "timestamp": "2999-01-01", "string": "~"}
 # New York skips 02:30 on this day, and is still on the previous day at 02:30 UTC.
-TIMES = [datetime(2024, 3, day, hour, 30, tzinfo=timezone.utc) for day, hour in ((9, 23), (10, 2), (10, 20))]
+TIMES = [datetime(2024, 3, day, hour, 30, tzinfo=UTC) for day, hour in ((9, 23), (10, 2), (10, 20))]
 
 
 def sort_rows(rows):

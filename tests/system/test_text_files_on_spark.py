@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import csv
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import numpy as np
 import pandas as pd
@@ -155,7 +155,7 @@ def test_every_java_time_zone_gives_sparks_local_time(spark):
         for z in ids.toString()[1:-1].split(", ")
     ]
     zones += ["Z", "UT", "+8", "-08", "+0530", "+5:30", "+05:3", "-01:02:03", "GMT+8", "UTC-03:30", "UT+1"]
-    instants = [datetime(2019, month, 20, tzinfo=timezone.utc) for month in (1, 4, 7, 10)]
+    instants = [datetime(2019, month, 20, tzinfo=UTC) for month in (1, 4, 7, 10)]
     local = F.array(*(F.unix_micros(F.from_utc_timestamp(F.lit(t), F.col("zone"))) for t in instants))
     expected = dict(spark.createDataFrame([(zone,) for zone in zones], "zone string").select("zone", local).collect())
     assert {zone: to_naive_local_time(pa.array(instants), zone).cast("int64").to_pylist() for zone in zones} == expected

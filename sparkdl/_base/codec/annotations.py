@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 import pkgutil
-import sys
 import types
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, Field, fields, is_dataclass
@@ -169,9 +168,6 @@ def is_variable_length_sequence(annotation: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _resolve_annotations(cls: type) -> Mapping[str, Any]:
-    # Python 3.10 rejects the marker `_: KW_ONLY` as an annotation, so the name stands for a type here.
-    if sys.version_info < (3, 11):
-        return get_type_hints(cls, localns={"KW_ONLY": object}, include_extras=True)
     return get_type_hints(cls, include_extras=True)
 
 

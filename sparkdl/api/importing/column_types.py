@@ -113,5 +113,5 @@ def read_unscaled_rows(data: Any, spec: DataSpec, features: Sequence[Column], co
     rows = source.sample_rows([column.name for column in features], count)
     try:
         return np.stack([np.concatenate([np.asarray(cell, np.float64).ravel() for cell in row]) for row in rows])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None

@@ -49,7 +49,7 @@ def import_trained_module(
     try:
         try:
             network = _import_network(module, spec, features, output, allows_training=True)
-        except (ValueError, NotImplementedError):  # the cause may lie in training, as with auxiliary outputs
+        except ValueError, NotImplementedError:  # the cause may lie in training, as with auxiliary outputs
             network = _import_network(module, spec, features, output, allows_training=False)
     except ValueError as error:
         if not is_guessed or isinstance(error, UnsupportedModuleError):

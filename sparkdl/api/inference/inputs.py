@@ -6,7 +6,7 @@ import logging
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from pyspark import RDD
     from pyspark.sql import DataFrame
 
-    LocalData: TypeAlias = pa.Table | pd.DataFrame | ArrowStream | str | os.PathLike[str]
-    Dataset: TypeAlias = LocalData | DataFrame | RDD[Any] | tuple[Any, Any]
-    Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
+    type LocalData = pa.Table | pd.DataFrame | ArrowStream | str | os.PathLike[str]
+    type Dataset = LocalData | DataFrame | RDD[Any] | tuple[Any, Any]
+    type Features = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
 log = logging.getLogger(__name__)
 

@@ -5,22 +5,19 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from sparkdl.api.registries import BINDERS
 from sparkdl.data import DataInfo
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.text.encoders import is_finished
 
-M = TypeVar("M")
-F = TypeVar("F", bound=Callable[..., Any])
-
 PAIR = ("text", "text_pair")
 OPEN = "open_columns"  # the key in `DataInfo.detected` of a model whose user has named no features
 DEFAULT_FEATURES = {"text": PAIR[:1], "image": ("image",), "chat": ("prompt",)}  # by modality
 
 
-def binds_columns(method: F) -> F:
+def binds_columns[F: Callable[..., Any]](method: F) -> F:
     """Decorate a model's method, so that `bind_columns` first binds the model to the data in the first argument."""
 
     name = list(inspect.signature(method).parameters)[1]
@@ -36,7 +33,7 @@ def binds_columns(method: F) -> F:
     return cast(F, call_bound)
 
 
-def bind_columns(model: M, data: Any, features: Any = None) -> tuple[M, Any]:
+def bind_columns[M](model: M, data: Any, features: Any = None) -> tuple[M, Any]:
     """Choose the input columns in `data` for a model from `from_pretrained(name)`. Return the model and the data.
 
     `features` overrides the choice. Any other model is returned unchanged.

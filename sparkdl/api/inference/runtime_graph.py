@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.typing import Array, Label
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER

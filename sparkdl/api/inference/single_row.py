@@ -87,7 +87,7 @@ class RowEncoder:
             misses = sum(column.misses for column in self._columns)
             x = self._encode_columns(columns)
             keyed = None if self._keys is None else self._keys._encode_columns(columns)
-        except (DataError, KeyError, ValueError, TypeError, OverflowError, NotImplementedError):
+        except DataError, KeyError, ValueError, TypeError, OverflowError, NotImplementedError:
             return None
         x = x if keyed is None else cast(TableEncoder, self._info.preprocess).append_statistics(x, keyed)
         if len(x) > 1 or misses != sum(column.misses for column in self._columns):

@@ -264,7 +264,7 @@ def choose_frequency(
 
 def find_zone_of_midnights(instants: Iterable[int]) -> str | None:
     """Return a time zone in which all these instants are midnight, if there is one."""
-    times = [dt.datetime.fromtimestamp(0, dt.timezone.utc) + dt.timedelta(microseconds=each) for each in instants]
+    times = [dt.datetime.fromtimestamp(0, dt.UTC) + dt.timedelta(microseconds=each) for each in instants]
     for name in (*COMMON_ZONES, *sorted(available_timezones())):
         if all(time.astimezone(ZoneInfo(name)).time() == dt.time() for time in times):
             return name

@@ -7,9 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import date
-from typing import Literal
-
-from typing_extensions import Self
+from typing import Literal, Self
 
 from sparkdl._base.fields import COUNT, check_fields
 from sparkdl._base.limits import MAX_INTEGER, check_limit

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import pyarrow as pa
 
@@ -39,7 +39,6 @@ MAX_SAMPLE_ROWS = 100_000
 CROP_FRACTION = 224 / 256
 
 Rows = list[Sequence[Any]]
-T = TypeVar("T")
 
 
 def describe_images(
@@ -164,7 +163,7 @@ def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
     return spec
 
 
-def _read_files(rows: Rows, column: int, read: Callable[[Any], T | None]) -> Iterator[T]:
+def _read_files[T](rows: Rows, column: int, read: Callable[[Any], T | None]) -> Iterator[T]:
     """Yield the result of `read` for each image in a column. Invalid values are skipped here and reported later."""
     for value in (row[column] for row in rows):
         if isinstance(value, str) and not IMAGE_NAME.fullmatch(value):

@@ -7,12 +7,11 @@ import math
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from typing_extensions import Self
 
 from sparkdl import nn
 from sparkdl._base.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory

@@ -58,7 +58,7 @@ class NetworkFiles:
             network = TrainedNetwork(tensors["params"], int(tensors["epoch"].item()), 0)
             metadata = read_metadata(data)
             run = json.loads(metadata.get("run", "null")) or self.run  # a file may hold only the digest
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             return None
         is_intact = metadata.get("digest") == _compute_digest(run, job, network)
         return network if is_intact and not any(map(_differs, run, self.run)) else None

@@ -12,7 +12,7 @@ import weakref
 from collections import OrderedDict, deque
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import numpy as np
 from pyspark.sql import SparkSession
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 MAX_KEPT = 8  # unpickled values that a worker keeps
@@ -55,7 +54,7 @@ class SharedValue(Protocol[T_co]):
         """Free the memory and disk space of the broadcast value, as far as Spark allows."""
 
 
-class BroadcastValue(Generic[T]):
+class BroadcastValue[T]:
     """A small, picklable reference to a Spark broadcast.
 
     Arrays are broadcast directly. Other values go through cloudpickle, because they may hold classes from a notebook or
@@ -113,7 +112,7 @@ _cleaners = weakref.WeakKeyDictionary[Any, Any]()  # by gateway
 _driver_cache_lock = threading.Lock()
 
 
-def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
+def share_with_tasks[T](spark: SparkSession, value: T) -> SharedValue[T]:
     """Broadcast a value to the tasks of a classic or Spark Connect session, and return a picklable reference."""
     use_driver_python(spark)
     if is_connect_session(spark):
@@ -127,7 +126,7 @@ def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
     return _broadcast_pickled(spark, value, kernels)
 
 
-def _broadcast_pickled(spark: SparkSession, value: T, kernels: BroadcastValue[Any] | None) -> BroadcastValue[T]:
+def _broadcast_pickled[T](spark: SparkSession, value: T, kernels: BroadcastValue[Any] | None) -> BroadcastValue[T]:
     data = to_bytes(value)
     # Spark's ids start anew in each application, so a destroyed one would later stand for a live value.
     return BroadcastValue(_broadcast(spark, data, len(data)), uuid.uuid4().int, kernels)
@@ -142,7 +141,7 @@ def _broadcast_kernels(spark: SparkSession, application: str, paths: tuple[Path,
     return shared
 
 
-def broadcast_cached(spark: SparkSession, value: T, *, owner: object = None) -> SharedValue[T]:
+def broadcast_cached[T](spark: SparkSession, value: T, *, owner: object = None) -> SharedValue[T]:
     """Broadcast a value to Spark tasks, reusing an earlier broadcast with the same content. No cleanup is needed.
 
     This keeps a streaming query that scores every batch from filling the driver's disk with model copies. A value stays

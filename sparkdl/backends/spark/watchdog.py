@@ -9,9 +9,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Protocol
-
-from typing_extensions import Self
+from typing import Protocol, Self
 
 from sparkdl.backends.base import AdaptiveTimeout
 from sparkdl.spark.errors import SPARK_ENDED

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 
 import sparkdl
-from sparkdl._base import versions
 from sparkdl._base.text import format_suggestion
 from sparkdl.cli.spark_install import find_spark_home
 from sparkdl.errors import ConfigError
@@ -40,7 +40,7 @@ def list_requirements(extras: Sequence[str]) -> list[str]:
 def _read_checkout_requirements() -> dict[str, list[str]] | None:
     """Read the pyproject.toml beside the package, which may be newer than the metadata of an editable install."""
     with suppress(OSError, ValueError, KeyError):
-        project = versions.tomllib.loads(PACKAGE.with_name("pyproject.toml").read_text("utf-8"))["project"]
+        project = tomllib.loads(PACKAGE.with_name("pyproject.toml").read_text("utf-8"))["project"]
         if project["name"] == DISTRIBUTION:
             return {"": project["dependencies"], **project["optional-dependencies"]}
     return None

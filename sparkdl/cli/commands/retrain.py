@@ -10,7 +10,7 @@ import argparse
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from sparkdl._base.credentials import redact_text
@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
     config = load(args.conf, args.set, args.allow_code)
     spark = start_session("sparkdl retrain", args.master)
     write = check_json_option(args, list_inputs(config, args.conf), "as_of", "began")
-    started = datetime.now(timezone.utc).isoformat(timespec="seconds")
+    started = datetime.now(UTC).isoformat(timespec="seconds")
     if args.as_of is not None:
         try:
             result = retrain(

@@ -5,10 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Protocol
+from typing import Protocol, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.typing import Array
 from sparkdl.comm.transport.arena import SharedMemoryArena

@@ -9,7 +9,6 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from sparkdl._base.logs import inform
 from sparkdl._base.resources import is_out_of_descriptors
@@ -19,7 +18,6 @@ from sparkdl.comm.transport.wake_event import WakeEvent
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 HANDSHAKE_S = 5.0  # time limit for authenticating one connection
 MIN_UNKNOWN = 256  # cap on unauthenticated connections, raised to four per expected connection in large jobs
@@ -30,7 +28,7 @@ NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 PAUSE_S = 0.05
 
 
-class Handshake(Generic[T]):
+class Handshake[T]:
     """The non-blocking authentication of one connection. Call `advance` whenever its socket is ready.
 
     Attributes:
@@ -95,7 +93,7 @@ class Handshake(Generic[T]):
         self.stream.close()
 
 
-class HandshakeEventLoop(Generic[T]):
+class HandshakeEventLoop[T]:
     """An event loop for the handshakes of incoming and outgoing connections.
 
     The number of unauthenticated connections is limited. To make room, the loop first closes connections that have sent

@@ -173,7 +173,7 @@ def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | 
     """Create an anonymous memory file and return (descriptor, mapping), or (-1, None) on failure."""
     try:
         descriptor = os.memfd_create("sparkdl")
-    except (OSError, AttributeError):  # AttributeError: not Linux
+    except OSError, AttributeError:  # AttributeError: not Linux
         return -1, None
     try:
         os.ftruncate(descriptor, size)

@@ -146,7 +146,7 @@ class TlsStream(Stream):
     def read(self, *views: Buffer) -> int:
         try:
             count = self._sock.recv_into(memoryview(next(filter(len, views))).cast("B"))
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return 0
         if not count:
             raise _StreamClosed("connection closed by the peer")
@@ -157,7 +157,7 @@ class TlsStream(Stream):
         for view in filter(len, views):  # all of them, so that a short message is sent at once
             try:
                 count = self._sock.send(view)
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 break
             total += count
             if count < memoryview(view).nbytes:

@@ -65,7 +65,7 @@ def _has_mixed_items(cells: Any) -> bool:
         return False
     try:
         pa.array(cells, from_pandas=True)
-    except (pa.ArrowException, TypeError):
+    except pa.ArrowException, TypeError:
         return True
     return False
 

@@ -114,7 +114,7 @@ class JsonParser:
             problem = f"a row must be an object with at most {MAX_DEPTH} levels of nesting"
         except json.JSONDecodeError as error:
             problem, line_offset = f"{error.msg}, at character {error.colno}", line_offset + error.lineno - 1
-        except (RecursionError, ValueError):
+        except RecursionError, ValueError:
             problem = "a value is too long or too deeply nested"
         if self._options.mode == "DROPMALFORMED":
             self._state.dropped += 1
@@ -130,7 +130,7 @@ class JsonParser:
             values, metadata = [row.get(name) for row in rows], None
             try:
                 column = pa.array(values)
-            except (pa.ArrowException, OverflowError):
+            except pa.ArrowException, OverflowError:
                 column = pa.array([v if v is None or isinstance(v, str) else json.dumps(v) for v in values])
                 metadata = MIXED
             fields.append(pa.field(name, column.type, metadata=metadata))

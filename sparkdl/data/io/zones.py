@@ -39,7 +39,7 @@ def normalize_zone(zone: str) -> str:
     try:
         if not SYSTEM_V.fullmatch(name):
             ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InvalidValueError(
             f'Unknown time zone {zone!r}. Use a name such as "Europe/Paris" or an offset such as "+01:00".'
         ) from None

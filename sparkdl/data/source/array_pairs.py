@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -16,9 +16,6 @@ from sparkdl.errors import DataError
 if TYPE_CHECKING:
     from sparkdl.data.spec import DataSpec
 
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 FEATURES = "features"
 LABEL = "label"
@@ -35,7 +32,7 @@ def is_array_pair(data: object) -> bool:
     return has_labels and (isinstance(x, list) or hasattr(type(x), "__array__") or hasattr(type(x), "tocsr"))
 
 
-def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:
+def accept_separate_labels[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Make `function(x, y, ...)` mean `function((x, y), ...)` if both are arrays, as in scikit-learn and Keras."""
 
     @functools.wraps(function)

@@ -202,7 +202,7 @@ def _file_matches_schema(path: str, schema: pa.Schema) -> bool:
     try:
         file_schema = pq.read_schema(path)
         kinds = [get_logical_type(file_schema.field(name).type) for name in schema.names]
-    except (OSError, KeyError, pa.ArrowException):
+    except OSError, KeyError, pa.ArrowException:
         return False
     if any(map(pa.types.is_temporal, kinds)) and _has_legacy_calendar(pq.read_metadata(path).metadata or {}):
         return False

@@ -80,7 +80,7 @@ def read_rejected_schemas(spark: SparkSession, paths: Sequence[str]) -> dict[str
         try:
             parquet = pq.read_metadata(pa.BufferReader(MAGIC + footer)).schema
             arrow = parquet.to_arrow_schema()
-        except (OSError, pa.ArrowException):
+        except OSError, pa.ArrowException:
             continue
         leaves = list(parquet)
         if not any(REJECTED_TYPE.match(str(leaf.logical_type)) or leaf.precision > MAX_PRECISION for leaf in leaves):

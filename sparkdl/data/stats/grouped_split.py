@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from sparkdl._base.logs import inform
 from sparkdl.data._corrections import Corrections, RereadError
@@ -14,7 +13,6 @@ from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 MAX_REREADS = 4
 MARGIN = 1e-15  # covers the rounding of 64-bit positions to floats
 
@@ -43,7 +41,7 @@ def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> 
     raise error
 
 
-def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec, corrections: Corrections) -> T:
+def write_with_nonempty_splits[T](write: Callable[..., T], spec: DataSpec, corrections: Corrections) -> T:
     """Write shards by calling `write(spec, _corrections=...)`, and again if the labels or the split need correcting.
 
     That happens at most once for each cause: labels that are missing-value markers or numbers in an unexpected format,

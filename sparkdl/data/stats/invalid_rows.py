@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -60,7 +60,6 @@ class InvalidRowSummary(NamedTuple):
 
 Found = dict[tuple[str, str], InvalidRowSummary]  # (column, reason) -> row count and first example
 Sizes = dict[tuple[str, tuple[int, ...]], InvalidRowSummary]  # (column, shape) -> rows of that shape
-Key = TypeVar("Key")
 
 
 class InvalidRowCollector:
@@ -129,7 +128,7 @@ class InvalidRowCollector:
         return divmod(int(self._positions[row]), PARTITION_ROWS)
 
 
-def merge_invalid_row_counts(into: dict[Key, InvalidRowSummary], other: Mapping[Key, InvalidRowSummary]) -> None:
+def merge_invalid_row_counts[Key](into: dict[Key, InvalidRowSummary], other: Mapping[Key, InvalidRowSummary]) -> None:
     """Add the invalid-row counts of `other` to `into`, in place, keeping the earliest example row for each key."""
     for key, new in other.items():
         old = into.get(key)

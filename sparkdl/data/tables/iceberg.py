@@ -94,7 +94,7 @@ def _load_table(source: TableSource, settings: Mapping[str, str]) -> Any:
             return _load_catalog_table(source.name, settings)
         path = source.path if is_metadata_file(source.path) else _find_current_file(source.path, filesystem, inner_path)
         return _load_static_table(path, settings)
-    except (NoSuchTableError, NoSuchNamespaceError):
+    except NoSuchTableError, NoSuchNamespaceError:
         raise TableNotFoundError(
             f"The Iceberg catalog has no table {source}. Check the name and the options."
         ) from None

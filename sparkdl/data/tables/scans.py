@@ -6,17 +6,15 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
-from typing import Any, NamedTuple, Protocol, TypeVar
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
 from sparkdl._base.credentials import redact, redact_text
-from sparkdl._base.versions import parse_datetime
 from sparkdl.data.tables import options as table_options
 from sparkdl.errors import ConfigError, DataError, SparkdlError
 
-T = TypeVar("T")
 Scan = Callable[[Sequence[str]], Iterator[pa.RecordBatch]]  # may run on an executor: column names -> rows
 
 TASK_BYTES = 128 << 20  # Spark's default for file scans
@@ -96,7 +94,7 @@ class TableSource:
                 return int(revision.value)
             if self.to_epoch_ms is not None:
                 return self.to_epoch_ms(revision.value)
-            return round(1000 * parse_datetime(revision.value).timestamp())
+            return round(1000 * datetime.fromisoformat(revision.value).timestamp())
         except ValueError:
             example = "1704067200000" if revision.kind == "epoch_ms" else "2024-01-31 12:00:00"
             raise ConfigError(
@@ -116,7 +114,7 @@ class Scannable(Protocol):
 
 def to_datetime(epoch_ms: int) -> datetime:
     """Convert milliseconds since the Unix epoch to a time in UTC."""
-    return datetime.fromtimestamp(epoch_ms / 1000, timezone.utc)
+    return datetime.fromtimestamp(epoch_ms / 1000, UTC)
 
 
 def sum_file_row_counts(files: Sequence[LakeFile]) -> int | None:
@@ -139,7 +137,7 @@ def run_scan(table: str, scan: Scan, expected_rows: int | None, schema: pa.Schem
         )
 
 
-def split_by_size(items: Sequence[T], sizes: Sequence[int], slots: int) -> list[list[T]]:
+def split_by_size[T](items: Sequence[T], sizes: Sequence[int], slots: int) -> list[list[T]]:
     """Split items into consecutive groups of similar total size, one group per Spark task.
 
     `sizes` holds each item's size in bytes. `slots` is the number of tasks that can run concurrently.
@@ -161,7 +159,7 @@ def reraise_as_data_error(context: str) -> Iterator[None]:
     """Re-raise deltalake and pyiceberg errors as DataError, with `context` as a prefix and credentials masked."""
     try:
         yield
-    except (SparkdlError, ImportError, MemoryError):
+    except SparkdlError, ImportError, MemoryError:
         raise
     except Exception as e:  # deltalake, pyiceberg and their storage clients share no base class
         reason = " ".join(TERMINAL_COLOR.sub("", str(e)).split())

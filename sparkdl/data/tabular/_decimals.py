@@ -34,6 +34,6 @@ def find_scale(categories: pa.Array) -> int | None:
     numbers = categories.filter(pc.match_substring_regex(categories, NUMBER))
     try:
         scale = min(-int(Decimal(text).as_tuple().exponent) for text in numbers.to_pylist())
-    except (ValueError, DecimalException):  # no numbers, or absurd exponents
+    except ValueError, DecimalException:  # no numbers, or absurd exponents
         return None
     return scale if respell_numbers(numbers, scale).equals(numbers) else None

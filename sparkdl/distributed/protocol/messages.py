@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
+from enum import StrEnum
 from itertools import chain
 from typing import Any, NamedTuple, get_type_hints
 
 from sparkdl._base.typing import Array
-from sparkdl._base.versions import StrEnum
 from sparkdl.compiled import KernelStatus
 from sparkdl.train.profiling.usage import ResourceUsage
 from sparkdl.train.sparse.dirty_rows import CUT

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from statistics import median
+from typing import Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.typing import Array
 from sparkdl.comm import Transport, allreduce

@@ -84,7 +84,7 @@ class Cluster:
         """Return among how many ranks a minibatch is divided, or 0 if the strategy cannot use `workers` ranks."""
         try:
             return len(self.place(workers).rank_by_partition)
-        except (ConfigError, ValueError):
+        except ConfigError, ValueError:
             return 0
 
     def round_count(self, workers: int) -> int:

@@ -30,7 +30,7 @@ def check_loss_cannot_collapse(model: Model, params: Array) -> None:
     with np.errstate(all="ignore"):
         try:
             z = model.predict_raw(params, x)
-        except (TypeError, ValueError, IndexError):  # the network takes only real texts or images
+        except TypeError, ValueError, IndexError:  # the network takes only real texts or images
             return
         _check_halves(model.loss, z, x.reshape(ROWS, -1))
         for _ in range(PROBES):

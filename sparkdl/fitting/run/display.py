@@ -7,9 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from sparkdl._base.counting import DISPLAY, use_value
 from sparkdl._base.logs import inform

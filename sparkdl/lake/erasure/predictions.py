@@ -236,7 +236,7 @@ class _Search:
                 if is_request_log(name):  # it has expired, or the server has just finished it
                     continue
                 raise build_conflict(self._root, f"{name} was deleted") from None
-            except (OSError, pa.ArrowException):
+            except OSError, pa.ArrowException:
                 self._left[UNREADABLE].append(name)
                 continue
             text = name if is_parquet else f"{name} {content.decode(errors='replace')}"

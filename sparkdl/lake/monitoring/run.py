@@ -6,7 +6,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from itertools import pairwise
 from statistics import median_high
@@ -201,7 +201,7 @@ class MonitorRun:
             (*self._check_staleness({m.partition for m in measurements}), *self._select_current_alerts(observations)),
             tuple(notes),
             tuple(read),
-            checked=datetime.now(timezone.utc).isoformat(timespec="seconds"),
+            checked=datetime.now(UTC).isoformat(timespec="seconds"),
             withdrawn=tuple(self._status.withdrawn),
         )
 

@@ -15,7 +15,6 @@ from itertools import accumulate, pairwise
 from statistics import median_high
 from typing import Any
 
-from sparkdl._base.versions import parse_datetime
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.run_records import RunRecord
@@ -154,5 +153,5 @@ def _parse_time(value: str) -> datetime | None:
             year, month, day, hour = match.groups()
             return datetime(int(year), int(month), int(day or 1), int(hour or 0))
         if "-" in value[1:]:
-            return parse_datetime(value).replace(tzinfo=None)
+            return datetime.fromisoformat(value).replace(tzinfo=None)
     return None

@@ -61,7 +61,7 @@ def read_monitoring_results(registry: RegistryReader) -> list[dict[str, Any]]:
 def _read(registry: RegistryReader, path: str) -> dict[str, Any] | None:
     try:
         content = read_checksummed_json(registry.files, path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (NotARegularFileError, ValueError) as e:
         inform(log, "Ignoring the corrupt file %s: %s", path, e)

@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -113,7 +113,7 @@ class DeltaWriter:
         existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
         rows, columns, schema = self.fit_rows(table, rows, partition_by)
         if value is not None and isinstance(rows.schema[columns[0]].dataType, T.TimestampType):
-            value = _format_partition_value(datetime.fromisoformat(value).replace(tzinfo=timezone.utc))
+            value = _format_partition_value(datetime.fromisoformat(value).replace(tzinfo=UTC))
         partition: Partition | None = None if value is None else {columns[0]: value}
         folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition values
         may_be_committed = False
@@ -409,7 +409,7 @@ def _to_comparable_values(column: pa.Array) -> list[Any]:
 def _format_partition_value(value: Any) -> str | None:
     """Format a partition value as the Delta protocol specifies. An empty string means null."""
     if isinstance(value, datetime) and value.tzinfo:  # Spark reads a time without a zone in the session's zone
-        return value.astimezone(timezone.utc).replace(tzinfo=None).isoformat(timespec="microseconds") + "Z"
+        return value.astimezone(UTC).replace(tzinfo=None).isoformat(timespec="microseconds") + "Z"
     if isinstance(value, bool):
         return str(value).lower()
     return None if value is None or value == "" else str(value)

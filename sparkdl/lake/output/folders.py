@@ -166,5 +166,5 @@ def _read_local_head(path: str, file_format: str | None) -> list[str] | None:
             return list(pq.read_schema(path).names)
         with io.TextIOWrapper(pa.input_stream(path), "utf-8", "replace") as text:
             return list(islice(text, 1 if file_format == "csv" else INSPECTED_LINES))
-    except (OSError, pa.ArrowException):
+    except OSError, pa.ArrowException:
         return None

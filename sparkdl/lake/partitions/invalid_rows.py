@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
@@ -38,7 +37,6 @@ EXAMPLE = " First example: "
 READ_ERRORS: tuple[type[Exception], ...] = (SparkdlError, *SPARK_ERRORS)
 CHUNK_ROWS = 512  # which bounds the memory of decoded images
 
-Part = TypeVar("Part")
 Files = tuple[Sequence[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]  # and the function that reads some
 
 
@@ -76,7 +74,7 @@ def locate_invalid_row(
     return DataError(summary + (example and EXAMPLE + POSITION.sub(lambda _: place, example, count=1)))
 
 
-def _search(
+def _search[Part](
     spec: DataSpec, parts: Sequence[Part], read: Callable[[Sequence[Part]], DataFrame]
 ) -> tuple[Part, str] | None:
     """Bisect partitions or files. Return the first one with an invalid row and its error text, or None."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from datetime import date, datetime
 
-from sparkdl._base.versions import parse_datetime
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
 
@@ -23,7 +22,7 @@ def parse_partition_value(
         if partition_type == "date" and (match := DATE.fullmatch(text)):
             year, month, day = (int(part) for part in match.groups() if part)
             return date(year, month, day)
-        if partition_type == "timestamp" and (moment := parse_datetime(text)).tzinfo is None:
+        if partition_type == "timestamp" and (moment := datetime.fromisoformat(text)).tzinfo is None:
             return moment
         if partition_type == "int" and INTEGER.fullmatch(text):
             return int(text)

@@ -214,7 +214,7 @@ class RegistryReader:
             return Version(
                 name, folder, upgrade_evaluation(self._read_checksummed_json(posixpath.join(folder, VERSION)))
             )
-        except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
+        except FileNotFoundError, NotADirectoryError:  # not committed yet, or not a version folder
             return None
         except DAMAGED as e:
             inform(log, "Skipping the corrupt version %s of %s: %s", name, self.root, e)

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from sparkdl._base.credentials import redact, redact_text
@@ -458,4 +458,4 @@ class Registry(RegistryReader):
 
 def format_current_utc_time() -> str:
     """Return the time as the registry stores it: ISO 8601 in UTC, to the second."""
-    return datetime.now(timezone.utc).isoformat(timespec="seconds")
+    return datetime.now(UTC).isoformat(timespec="seconds")

@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from sparkdl._base.credentials import redact
@@ -78,7 +78,7 @@ def render_page(
     Returns:
         A page that needs no other file.
     """
-    now = now or datetime.now(timezone.utc)
+    now = now or datetime.now(UTC)
     location = shlex.quote(location)
     if log is None:
         log = [LogEntry(*promotion) for promotion in promotions]

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import cache
 from importlib.resources import files
 from typing import Any
 
 import jinja2
 
-from sparkdl._base.versions import parse_datetime
 from sparkdl.lake.formatting import format_number
 
 
@@ -21,10 +20,10 @@ def render_template(template: str, /, **context: Any) -> str:
 def parse_time(text: object) -> datetime | None:
     """Convert an ISO 8601 time to UTC. Return None for anything else, such as a key that an older record lacks."""
     try:
-        time = parse_datetime(str(text))
+        time = datetime.fromisoformat(str(text))
     except ValueError:
         return None
-    return time.replace(tzinfo=time.tzinfo or timezone.utc).astimezone(timezone.utc)
+    return time.replace(tzinfo=time.tzinfo or UTC).astimezone(UTC)
 
 
 def format_time(text: object) -> str:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 from types import TracebackType
-
-from typing_extensions import Self
+from typing import Self
 
 from sparkdl.train.callbacks.progress import Progress
 

@@ -321,7 +321,7 @@ class RetrainRun:
             if entry.version and not entry.sketch:
                 try:
                     learned = self.registry.read_manifest(self.registry.version(entry.version)).partitions
-                except (ConfigError, ModelFormatError):  # the version is pruned or damaged
+                except ConfigError, ModelFormatError:  # the version is pruned or damaged
                     learned = (Partition(entry.partition, entry.digest),)
                 yield from (p for p in learned if p.value == entry.partition)
 

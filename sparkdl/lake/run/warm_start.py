@@ -239,7 +239,7 @@ def _is_same_run(files: Files, folder: str, identity: str) -> bool:
     """Return whether a checkpoint folder belongs to this run, although newer keys have changed the run's hash."""
     try:
         *old_data, before = json.loads(files.read_bytes(posixpath.join(folder, IDENTITY)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return posixpath.basename(folder) in map(_hash_identity, iter_unstored_identities(identity))
     *data, now = json.loads(identity)
     upgrade_run_settings(before, now)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 from hashlib import blake2b
 from typing import Protocol
@@ -159,7 +159,7 @@ def select_unchanged_files(
 def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
     """Summarize the files of one table partition: their count, size, latest change and a hash of their metadata."""
     latest = max(f.modified for f in files)
-    newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
+    newest = datetime.fromtimestamp(latest / 1000, UTC).isoformat(timespec="seconds") if latest else ""
     digest = _hash_files(files)
     return Partition(value, digest, len(files), sum(f.bytes for f in files), newest, sum_file_row_counts(files))
 

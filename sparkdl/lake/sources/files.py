@@ -115,7 +115,7 @@ class FileSource:
         groups = self.group_files(manifest.until)
         try:
             return {value: sum(pq.read_metadata(root / f.name).num_rows for f in groups[value]) for value in values}
-        except (OSError, pa.ArrowException):  # for example, encrypted footers that only Spark can read
+        except OSError, pa.ArrowException:  # for example, encrypted footers that only Spark can read
             return {}
 
     def verify_reads(self, failure: str = "") -> None:

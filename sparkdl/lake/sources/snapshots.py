@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Protocol
 
 import pyarrow as pa
@@ -140,6 +140,6 @@ class SnapshotSource:
 def format_partition_value(value: object, partition_type: PartitionType) -> str | None:
     """Convert a partition value from a table's metadata to text. Timestamps are given in UTC."""
     if isinstance(value, datetime):
-        utc = value.astimezone(timezone.utc).replace(tzinfo=None) if value.tzinfo else value
+        utc = value.astimezone(UTC).replace(tzinfo=None) if value.tzinfo else value
         return str(utc.date() if partition_type == "date" else utc)
     return None if value is None else str(value)

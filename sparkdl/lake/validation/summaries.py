@@ -90,7 +90,7 @@ def _measure_events(kind: Events, name: str, rows: pa.RecordBatch) -> list[pa.Ar
     if is_text(lists.type):  # a request log holds JSON
         try:
             lists = pa.array([json.loads(text or "null") for text in lists.to_pylist()])
-        except (ValueError, TypeError, OverflowError, RecursionError):
+        except ValueError, TypeError, OverflowError, RecursionError:
             if len(rows) > 1:  # requests may give a field in different types
                 halves = (
                     _measure_events(kind, name, half) for half in (rows[: len(rows) // 2], rows[len(rows) // 2 :])

@@ -55,7 +55,7 @@ def _choose_target_shape(forward: Forward, z: Array, y: Array) -> Array:
     tape = Tape()
     try:
         forward(Traced(z[rows], tape), column[rows])
-    except (ValueError, IndexError):  # a real error is raised again by the caller
+    except ValueError, IndexError:  # a real error is raised again by the caller
         return y.reshape(-1)
     return y.reshape(-1) if any(node.shape == (PROBE_ROWS, PROBE_ROWS) for node in tape.nodes) else column
 

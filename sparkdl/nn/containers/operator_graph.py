@@ -7,10 +7,9 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.inputs import Input, Inputs, concatenate_padded
 from sparkdl._base.typing import Array, Shape

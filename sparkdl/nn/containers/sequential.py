@@ -10,10 +10,9 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.fields import check_fields
 from sparkdl._base.typing import Array, Shape

@@ -30,7 +30,7 @@ def validate_class_weights(loss_name: str, class_weights: Any) -> Any:
             weights = tuple((label, float(c)) for label, c in class_weights)
         else:
             weights = tuple(float(c) for c in class_weights)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         weights = ()
     if not weights or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in weights):
         raise InvalidValueError(

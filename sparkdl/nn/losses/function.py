@@ -7,10 +7,9 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.fields import check_choice
 from sparkdl._base.typing import Array, Shape

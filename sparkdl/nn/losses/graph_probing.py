@@ -53,7 +53,7 @@ def depends_on_padding(loss: GraphLoss) -> bool:
         try:
             with use_numpy_in_thread(), np.errstate(all="ignore"):
                 total, weight, _ = loss(scores, y, None)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return math.nan
         return total / (weight or 1)
 
@@ -70,5 +70,5 @@ def _evaluate(loss: GraphLoss, scores: Array, y: Array) -> float:
     try:
         with use_numpy_in_thread(), np.errstate(all="ignore"):
             return loss(join_outputs(outputs, parts), y.reshape(ROWS, *loss.target_shape), None)[0]
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return math.nan

@@ -63,7 +63,7 @@ class LookupTracer:
         for step in steps:
             try:
                 is_followed = self._follow(step)
-            except (KeyError, TypeError, ValueError, IndexError):  # the step also reads a computed value
+            except KeyError, TypeError, ValueError, IndexError:  # the step also reads a computed value
                 is_followed = False
             if not is_followed:
                 self._mark_other_uses(list(iter_references(step.args)))

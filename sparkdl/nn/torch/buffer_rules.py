@@ -81,7 +81,7 @@ def _measure_changes(source: ModuleSource, program: Program, values: Mapping[str
         batch = {name: np.concatenate([x] * copies) for name, x in inputs.items()}
         try:
             new = run_program(program, old | batch, True, dtype, has_outputs=False)
-        except (IndexError, ValueError):  # the inputs are invalid, and the verification will try real rows
+        except IndexError, ValueError:  # the inputs are invalid, and the verification will try real rows
             return [{}, {}]
         numeric = (name for name in program.updated if old[name].dtype != bool)
         changes.append({name: np.asarray(new[UPDATE + name] - old[name], np.float64) for name in numeric})

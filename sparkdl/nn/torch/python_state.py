@@ -70,7 +70,7 @@ class PythonState:
         classes = {cls for _, root in self._roots for cls in type(root).__mro__}
         try:
             source = "".join(inspect.getsource(c) for c in classes if c.__module__.split(".")[0] not in LIBRARIES)
-        except (OSError, TypeError):
+        except OSError, TypeError:
             return True
         uses = re.findall(rf"\b{re.escape(path.rpartition('.')[2])}\b( \+= | = )?", source)
         return " += " not in uses or "" in uses

@@ -91,7 +91,7 @@ def compare_with_parts(
         chosen = (branch is not None and steps[branch]) or imported.programs[True].steps
         single = replace(graph, steps=_skip_batch_norm(chosen), training_steps=(), branches=())
         return _compare(single, p, loss, batch, split)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         if not graph.branches:
             raise
         return Differences(0.0, 0.0, {})  # the branch does not run on so few rows

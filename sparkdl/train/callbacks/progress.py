@@ -9,9 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, TextIO
-
-from typing_extensions import Self
+from typing import Any, Self, TextIO
 
 from sparkdl._base.counting import call_periodically
 from sparkdl.train.callbacks.base import Callback, Logs

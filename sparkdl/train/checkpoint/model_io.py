@@ -15,7 +15,7 @@ import logging
 import posixpath
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
@@ -154,7 +154,7 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     description = {
         "format_version": THRESHOLD_VERSION if "threshold" in state.data else version,
         "sparkdl_version": sparkdl.__version__,
-        "created": state.created or datetime.now(timezone.utc).isoformat(timespec="seconds"),
+        "created": state.created or datetime.now(UTC).isoformat(timespec="seconds"),
         "net": encode(model.net),
         "loss": encode(model.loss),
         "in_shape": list(model.in_shape),

@@ -7,10 +7,9 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo

@@ -36,6 +36,6 @@ def _load_glibc() -> Any:
     try:
         libc = ctypes.CDLL(None)
         libc.gnu_get_libc_version  # noqa: B018
-    except (OSError, AttributeError, TypeError):
+    except OSError, AttributeError, TypeError:
         return None
     return libc

@@ -299,7 +299,7 @@ def _do_nothing() -> None:
     """Serve as the action of a barrier that only synchronizes."""
 
 
-def _call_with_errstate(errstate: Any, function: Callable[..., T], *args: Any) -> T:
+def _call_with_errstate[T](errstate: Any, function: Callable[..., T], *args: Any) -> T:
     """Call a function under the given `np.errstate`, which threads do not inherit."""
     with np.errstate(**errstate):
         return function(*args)

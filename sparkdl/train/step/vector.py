@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Self
 
 from numpy.typing import DTypeLike
-from typing_extensions import Self
 
 from sparkdl._base.typing import Array
 from sparkdl.nn.layout import Layout

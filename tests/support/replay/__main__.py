@@ -13,10 +13,10 @@ import resource
 import subprocess
 import sys
 import tempfile
+import tomllib
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from sparkdl._base.versions import tomllib
 from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.compiled.fingerprint import cpu_features, list_portable_settings
 from tests.support.history import extract_commit, find_commit

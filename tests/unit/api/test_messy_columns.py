@@ -41,7 +41,7 @@ STYLES = {
     "price": lambda k: f"${k}",
     "date": lambda k: (START + dt.timedelta(k)).date(),
     "timestamp": lambda k: START + dt.timedelta(hours=k),
-    "zoned timestamp": lambda k: (START + dt.timedelta(hours=k)).replace(tzinfo=dt.timezone.utc),
+    "zoned timestamp": lambda k: (START + dt.timedelta(hours=k)).replace(tzinfo=dt.UTC),
     "date as text": lambda k: f"{START + dt.timedelta(k):%d-%b-%y}",
     "slashed date": lambda k: f"{START + dt.timedelta(k):%d/%m/%Y}",
     "offset time": lambda k: f"{START + dt.timedelta(k):%Y-%m-%dT%H:%M}+01:00",

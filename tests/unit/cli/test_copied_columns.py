@@ -2,7 +2,7 @@
 
 import csv
 import random
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 
 import openpyxl
 import pyarrow as pa
@@ -64,7 +64,7 @@ def test_folder_names_keep_their_text(tmp_path):
 
 
 def test_text_output_keeps_fractions_of_seconds_and_empty_strings(tmp_path):
-    time = datetime(2024, 1, 31, 1, 2, 3, 456789, timezone.utc)
+    time = datetime(2024, 1, 31, 1, 2, 3, 456789, UTC)
     nanoseconds = pa.array([0, 1], pa.timestamp("ns"))
     rows = pa.table({"a": [1.0, 2.0], "b": [1.0, 2.0], "words": ["", None], "t": [time] * 2, "fine": nanoseconds})
     pq.write_table(rows, tmp_path / "in.parquet")

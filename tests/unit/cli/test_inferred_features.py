@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
+import tomllib
 
 import pandas as pd
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl._base.versions import tomllib
 
 
 @pytest.mark.parametrize(

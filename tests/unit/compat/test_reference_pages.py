@@ -6,11 +6,10 @@ import ast
 import pkgutil
 import re
 import runpy
+import tomllib
 from pathlib import Path
 
 import pytest
-
-from sparkdl._base.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 API = tomllib.loads((ROOT / "docs/api.toml").read_text(encoding="utf-8"))

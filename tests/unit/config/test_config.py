@@ -6,6 +6,7 @@ import copy
 import json
 import re
 import sys
+import tomllib
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,6 @@ from hypothesis import strategies as st
 
 from sparkdl._base.codec.location import ConfigLocation
 from sparkdl._base.omissions import is_omitted
-from sparkdl._base.versions import tomllib
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, from_dict, load, to_dict

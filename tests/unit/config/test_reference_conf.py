@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import get_type_hints
 
 from sparkdl._base.codec.annotations import list_config_keys, split_union
-from sparkdl._base.versions import tomllib
 from sparkdl.config import Config, from_dict, to_dict
 
 REFERENCE = Path(__file__).resolve().parents[3] / "conf" / "reference.toml"

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import tomllib
 
 import numpy as np
 import pyarrow as pa
@@ -12,7 +13,6 @@ import pytest
 import sparkdl
 from sparkdl import nn, optim, plan, tuning
 from sparkdl.__main__ import main
-from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.config.choices import ModelConfig
 from sparkdl.errors import ConfigError

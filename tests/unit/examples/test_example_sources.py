@@ -1,10 +1,10 @@
 """Every file in examples/ uses only the documented API, and is listed in the folder's index."""
 
 import ast
+import tomllib
 
 import pytest
 
-from sparkdl._base.versions import tomllib
 from tests.support.case_groups import within
 from tests.support.spark_processes import ROOT
 

@@ -2,6 +2,7 @@
 
 import math
 import threading
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -13,7 +14,6 @@ import pytest
 from examples import dynamic_graphs, paxos, pipelined_rnn, pruned_fft, pydtnn_flags
 from sparkdl import config, nn, optim
 from sparkdl.__main__ import main
-from sparkdl._base.versions import tomllib
 from sparkdl.comm import in_process_group
 
 pytestmark = pytest.mark.long

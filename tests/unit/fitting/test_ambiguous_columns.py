@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 
 import numpy as np
 import pandas as pd
@@ -11,7 +12,6 @@ import pytest
 import sparkdl
 from sparkdl import Callback, DataSpec
 from sparkdl.__main__ import main
-from sparkdl._base.versions import tomllib
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.run import verdict as _verdict
 from sparkdl.tuning import search

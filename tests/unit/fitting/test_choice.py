@@ -1,5 +1,6 @@
 """What the profiles find in columns, and what the one choice makes of them at each entry point."""
 
+import tomllib
 from argparse import Namespace
 
 import numpy as np
@@ -7,7 +8,6 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import DataSpec
-from sparkdl._base.versions import tomllib
 from sparkdl.apps.tagging.task import DEFAULT_TAGGER
 from sparkdl.cli.autoconfig import select_columns
 from sparkdl.config import from_dict

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import tomllib
 from contextlib import closing
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-import tomllib
 
 import sparkdl
 from sparkdl import Callback, DataSpec

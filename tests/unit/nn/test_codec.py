@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from dataclasses import dataclass, field
 
 import numpy as np
 import pytest
 
 from sparkdl._base.typing import Array, Shape
-from sparkdl._base.versions import tomllib
 from sparkdl.nn import (
     MSE,
     BatchNorm,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,6 @@ from pyspark.sql import DataFrame, SparkSession
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl._base.resources import BASE_BYTES
-from sparkdl._base.versions import tomllib
 from sparkdl.config import load
 from sparkdl.planner import TrainingPlan, planning
 from sparkdl.planner.conditions import build_cluster_profile_from_config

@@ -76,7 +76,6 @@ SHARED = {"_base", "compiled", "errors", "", "__version__"}  # importable by eve
 # The packages that may import each third-party library. An unlisted library may not be imported.
 LIBRARIES = {
     "numpy": set(MAY_IMPORT) - {"errors"},
-    "typing_extensions": set(MAY_IMPORT),
     "pyarrow": {
         "apps",
         "tasks",
@@ -102,7 +101,6 @@ LIBRARIES = {
     "jinja2": {"api", "fitting", "cli", "dashboard", "lake", "pretrained"},
     "obstore": {"storage"},
     "cryptography": {"comm", "storage"},
-    "tomli": {"_base"},
     "filelock": {"compiled"},
     "matplotlib": {"_base", "storage", "api", "lake", "train", "planner"},
     "PIL": {"_base"},

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from bench.support.plot_cores import read_fits
 from scripts.run_guides import Example, find_examples, mask_values, prepare_folder, replace_outputs, run_example
-from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict, load
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
 from sparkdl.tasks.registry import HISTORY_TASKS

@@ -5,10 +5,10 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 
 import pytest
 
-from sparkdl._base.versions import tomllib
 from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.strategies.registry import STRATEGIES

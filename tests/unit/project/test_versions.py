@@ -6,8 +6,9 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from dataclasses import fields
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime
 from pathlib import Path
 
 import pyarrow as pa
@@ -51,7 +52,7 @@ def test_spark_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_old_python_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "version_info", (3, 9, 4, "final", 0))
-    with pytest.raises(ImportError, match=r"requires Python 3\.10 or newer, but .*python.* is Python 3\.9\."):
+    with pytest.raises(ImportError, match=r"requires Python 3\.14 or newer, but .*python.* is Python 3\.9\."):
         versions.check_supported_versions()
 
 
@@ -61,7 +62,7 @@ def test_windows_is_rejected_before_any_posix_module_is_imported() -> None:
 
 
 def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
-    project = versions.tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     groups = [*project["optional-dependencies"].values(), project["dependencies"]]  # `connect` needs a later PySpark
     requirements = [Requirement(text) for group in groups for text in group]
     bounds = {r.name: Version(s.version) for r in requirements for s in r.specifier if s.operator == ">="}
@@ -79,7 +80,7 @@ def test_every_extra_has_lower_bounds_and_a_feature_check() -> None:
 
 @pytest.mark.parametrize("extra", TOO_LARGE)
 def test_lower_bound_of_a_large_extra_is_the_version_of_the_long_tests(extra: str) -> None:
-    extras = versions.tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     installed = dict(re.findall(r"([\w-]+)==([\d.]+)", (ROOT / ".ci/heavy_packages").read_text()))
     for requirement in map(Requirement, extras[extra]):
         assert [Version(s.version) for s in requirement.specifier] == [Version(installed[requirement.name])]
@@ -129,20 +130,6 @@ for name in {[".".join(path.parts) for path in paths]}:
 
 
 @pytest.mark.versions
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("2024-02-29", datetime(2024, 2, 29)),
-        ("2024-02-29T03:04:05.1Z", datetime(2024, 2, 29, 3, 4, 5, 100_000, timezone.utc)),
-        ("2024-02-29 03:04:05.123456789", datetime(2024, 2, 29, 3, 4, 5, 123_456)),
-        ("20240229T0304-0130", datetime(2024, 2, 29, 3, 4, tzinfo=timezone(-timedelta(minutes=90)))),
-    ],
-)
-def test_parse_datetime_accepts_iso_8601_variants(text: str, expected: datetime) -> None:
-    assert versions.parse_datetime(text) == expected
-
-
-@pytest.mark.versions
 @pytest.mark.long
 def test_arrow_table_round_trips_through_spark(spark: SparkSession) -> None:
     moment = datetime(2024, 2, 29, 3)
@@ -150,7 +137,7 @@ def test_arrow_table_round_trips_through_spark(spark: SparkSession) -> None:
         {
             "id": [2**62 + 1, None],
             "naive": [moment, None],
-            "zoned": [moment.replace(tzinfo=timezone.utc), None],
+            "zoned": [moment.replace(tzinfo=UTC), None],
             "text": pa.array(["a", None]).dictionary_encode(),
             "vector": pa.array([[1.0], [2.0]], pa.list_(pa.float32(), 1)),
         }

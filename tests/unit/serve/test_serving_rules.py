@@ -276,7 +276,7 @@ def test_retention_deletes_only_expired_files_of_the_log(tmp_path, keep_days):
     kept += ["day=2026-01-06/part-0.parquet", "day=2020-01-01", "_READY"]
     for path in expired + kept:
         LocalFiles().write_bytes(f"{tmp_path}/{path}", b"")
-    now = dt.datetime(2026, 1, 10, 12, 30, tzinfo=dt.timezone.utc)
+    now = dt.datetime(2026, 1, 10, 12, 30, tzinfo=dt.UTC)
     RequestLog(LocalFiles(), str(tmp_path), LogLayout(), lambda: now, keep_days=keep_days).expire()
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     assert left == {*kept, *([] if keep_days else expired)}

@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 import threading
+import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,6 @@ import pytest
 
 import sparkdl
 from sparkdl import BestModel, Training, nn
-from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, Interrupted, ModelFormatError, TrainingError
 from sparkdl.fitting.run.verdict import allow_for_selection

@@ -7,12 +7,9 @@ import sys
 import traceback
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def avoid_task_input_delay(items: Iterable[T]) -> Iterable[T]:
+def avoid_task_input_delay[T](items: Iterable[T]) -> Iterable[T]:
     """Make the executor send a task's small input without delay, and return `items` unchanged.
 
     By Nagle's algorithm, the JVM's socket holds the input back until the task's header is acknowledged. Linux delays

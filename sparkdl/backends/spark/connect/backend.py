@@ -266,13 +266,13 @@ def _hold_slot(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     raise TimeoutError("The server has sent no progress report.")  # ends the job, whose other tasks would wait too
 
 
-def _call_for_each_task_index(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _call_for_each_task_index[T](fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         for i in batch.column(0).to_pylist():
             yield from pickle_to_arrow_batches(0, i, fn(i))
 
 
-def _compute_shard_results(
+def _compute_shard_results[T](
     fn: Callable[[ShardHandle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Apply `fn` to each data shard, and yield the pickled results keyed by parent node in the aggregation tree."""
@@ -280,7 +280,7 @@ def _compute_shard_results(
         yield from pickle_to_arrow_batches(handle.part // fan_in, handle.part, fn(handle))
 
 
-def _sum_tree_node(
+def _sum_tree_node[T](
     combine: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Combine the inputs of one tree-aggregation node with `combine`, and yield the sum keyed by the parent node."""

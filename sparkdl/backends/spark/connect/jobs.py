@@ -13,7 +13,6 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 
 from sparkdl._base.logs import inform
-from sparkdl._base.versions import add_note
 from sparkdl.backends.spark.connect.values import VALUES, pickle_to_arrow_batches, unpickle_from_arrow_batches
 from sparkdl.backends.spark.peers import RankTask, SparkTrainingJob
 from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
@@ -59,7 +58,7 @@ class ConnectTrainingJob(SparkTrainingJob):
         error = sys.exc_info()[1]  # the exception of the failed callback, if that is why the job is cancelled
         if self._blocked and error is not None:
             self._blocked = False
-            add_note(error, f"A callback's Spark job was cancelled {BLOCKED}.")
+            error.add_note(f"A callback's Spark job was cancelled {BLOCKED}.")
         self._jobs.cancel()
 
     def run_job(self) -> list[TrainingError]:

@@ -8,7 +8,7 @@ import pickle
 import tempfile
 import uuid
 from collections.abc import Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -20,8 +20,6 @@ from sparkdl._base.security import read_security
 from sparkdl.backends.spark.serialization import from_bytes, from_file, to_bytes
 from sparkdl.storage.encryption import decrypt, encrypt, generate_key
 
-T = TypeVar("T")
-
 SMALL = 256 << 10  # limit for embedded values, which are resent with every request about a DataFrame
 ROW_BYTES = 4 << 20  # Connect limits messages, and its server needs several times the memory of a row
 # node: receiving tree node. source: sender. place: index of this chunk within the value.
@@ -29,7 +27,7 @@ NUMBER_FIELDS = [StructField(name, IntegerType()) for name in ("node", "source",
 VALUES = StructType([*NUMBER_FIELDS, StructField("bytes", BinaryType())])
 
 
-class ConnectBroadcastValue(Generic[T]):
+class ConnectBroadcastValue[T]:
     """A broadcast value for Spark Connect, held as pickled bytes or as the name of an uploaded file (artifact).
 
     Args:
@@ -69,7 +67,7 @@ class ConnectBroadcastValue(Generic[T]):
         self._data = None
 
 
-def broadcast_via_connect(spark: SparkSession, value: T, max_inline_bytes: int = SMALL) -> ConnectBroadcastValue[T]:
+def broadcast_via_connect[T](spark: SparkSession, value: T, max_inline_bytes: int = SMALL) -> ConnectBroadcastValue[T]:
     """Broadcast a value to Spark Connect tasks, and return a reference to it.
 
     A pickle of up to `max_inline_bytes` is embedded in the reference. A larger one is uploaded as a session artifact.

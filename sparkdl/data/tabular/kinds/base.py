@@ -8,12 +8,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, Literal, NamedTuple, Protocol, Self
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from typing_extensions import Self
 
 from sparkdl._base import limits
 from sparkdl._base.fields import check_fields
@@ -36,7 +35,6 @@ FIELD_LIMITS = {
 COARSE_BINS = 32  # for time trends, and for adaptive columns whose values rarely repeat
 MAX_EXACT_INTEGER = 2**53  # in float64
 
-T = TypeVar("T")
 Markers = Sequence[str]  # the strings that mean a missing value
 State = Mapping[str, Any]  # the output of `Feature.export_fitted_state`
 ValueEncoder = Callable[[Any], Sequence[float]]  # from one raw value to its network inputs
@@ -331,7 +329,7 @@ def read_floats(
     return x
 
 
-def read_list_elements(
+def read_list_elements[T](
     read: Callable[..., T], column: TableColumn, lists: pa.Array, missing: Markers, problems: InvalidRowCollector
 ) -> tuple[T, Array, Array, Array]:
     """Convert the elements of all lists with `read`. An invalid element makes its row invalid.

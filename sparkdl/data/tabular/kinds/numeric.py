@@ -7,12 +7,11 @@ import math
 from bisect import bisect_right
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Literal, cast
+from typing import Any, Literal, Self, cast
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from typing_extensions import Self
 
 from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.inputs import Input

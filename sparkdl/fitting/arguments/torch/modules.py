@@ -423,7 +423,7 @@ def _declares_module(builder: Any) -> bool:
 def _can_bind(function: Callable[..., Any], *args: Any) -> bool:
     try:
         inspect.signature(function).bind(*args)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from dataclasses import replace
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 
 import numpy as np
@@ -43,7 +43,7 @@ NUMBERS = [
 WORDS = ["", "NA", " a ", "cafe\u0301", "new", "3", ["up", "new"]]
 TIMES = [
     *("2024-02-30", "2024-02-03", "2024-02-03 04:05:06.5", "2024-02-03T04:05:06+02:00"),
-    *(date(2024, 2, 3), datetime(2024, 2, 3, 4), datetime(2024, 2, 3, tzinfo=timezone.utc)),
+    *(date(2024, 2, 3), datetime(2024, 2, 3, 4), datetime(2024, 2, 3, tzinfo=UTC)),
 ]
 VALUES = [*NUMBERS, *WORDS, *TIMES]
 # One column of each kind gets all values, and its variants get those that they treat differently.
@@ -137,7 +137,7 @@ def test_the_first_request_finds_known_strings_unless_cleaning_changes_them(tabl
 
 
 def test_times_of_a_request_keep_their_zones(table_model):
-    zones = (timezone.utc, timezone(timedelta(hours=5)))
+    zones = (UTC, timezone(timedelta(hours=5)))
     rows = [ROWS.iloc[0].to_dict() | {"when": datetime(2024, 2, 3, tzinfo=zone)} for zone in zones]
     np.testing.assert_equal(table_model.predict(rows), predict_or_fail(table_model, rows, in_batches=True))
 

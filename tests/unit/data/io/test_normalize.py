@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 
 import numpy as np
@@ -22,7 +22,7 @@ from sparkdl.errors import ConfigError, DataError
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-NOON = pa.array([datetime(2024, 7, 1, 16, tzinfo=timezone.utc), None], pa.timestamp("us", "America/New_York"))
+NOON = pa.array([datetime(2024, 7, 1, 16, tzinfo=UTC), None], pa.timestamp("us", "America/New_York"))
 TEXT, LISTS = pa.array(["é b", None]), pa.array([["a", "b"], None])
 ONES = [
     *(pa.array([1, None], t) for t in (pa.int8(), pa.uint64(), pa.float32(), pa.decimal256(20, 0))),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import random
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -63,7 +63,7 @@ def test_malformed_and_ambiguous_files_are_rejected(save, name):
         ("a\n20240102\n", {"dateFormat": "yyyyMMdd"}, [20240102]),
         ("a,b\n01/02/2024,13/02/2024\n", {}, [date(2024, 2, 1)]),
         ("a\n1/13/2024 12:05 AM\n1/2/2024 1:05 PM\n", {}, [datetime(2024, 1, 13, 0, 5), datetime(2024, 1, 2, 13, 5)]),
-        ("a\n2024-01-02 03:00:00.123456789+01:00\n", {}, [datetime(2024, 1, 2, 2, 0, 0, 123456, timezone.utc)]),
+        ("a\n2024-01-02 03:00:00.123456789+01:00\n", {}, [datetime(2024, 1, 2, 2, 0, 0, 123456, UTC)]),
         ("a;b\n1.234;1\n", {"decimal": ","}, [1234]),
         ("a;b\n1.234;0,5\n", {}, [1234]),
         ("a,b\n1.234,1\n", {}, [1.234]),

@@ -6,7 +6,7 @@ import html
 import re
 import shlex
 import shutil
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from sparkdl.lake.registry.status import LogEntry, QuarantineEntry, RegistryStat
 from sparkdl.lake.report.page import render_page, write_retraining_report
 from tests.support.browser import opened
 
-NOW = datetime(2013, 2, 10, 6, tzinfo=timezone.utc)
+NOW = datetime(2013, 2, 10, 6, tzinfo=UTC)
 SINCE = LogEntry("000002", "2013-02-10T03:00:00+00:00", "cron on etl", "mse 0.1")
 RETAINED = {"partitions": ["3"], "versions": ["000001", "000002"]}
 RELEASED = sorted((Path(__file__).parents[3] / "golden/releases").glob("*/**/nights"))
@@ -217,7 +217,7 @@ document.title = [top_of(".runs tbody"), chart, document.documentElement.scrollW
 def test_first_screen_in_a_browser(count: int, days: int, tmp_path: Path) -> None:
     records = [make_rejection(10)] * (count - 1) + [make_run(10, "failed", reason="long " * 500, retained=RETAINED)]
     status = make_status(pin=SINCE, quarantine=tuple(QuarantineEntry(str(i), "", "no labels") for i in range(count)))
-    now = datetime.now(timezone.utc) - timedelta(days=days)
+    now = datetime.now(UTC) - timedelta(days=days)
     page = render(records=records, status=status, monitoring=[make_result("metric", *["drift"] * count)], now=now)
     dom = opened(page + MEASURE, tmp_path, width=1366)
     runs_top, chart_width, page_width = map(int, re.findall(r"<title>(.*?)</title>", dom)[0].split())

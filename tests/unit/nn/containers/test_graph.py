@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 import tracemalloc
 from typing import Any
 
@@ -10,7 +11,6 @@ import numpy as np
 import pytest
 
 from sparkdl._base.typing import Array
-from sparkdl._base.versions import tomllib
 from sparkdl.nn import (
     MSE,
     BatchNorm,
