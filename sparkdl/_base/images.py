@@ -192,8 +192,7 @@ def _swap_byte_order(tile: Any) -> Any:
     raw_mode, *others = tile[3] if isinstance(tile[3], tuple) and tile[3] else (tile[3],)
     if not (match := DEEP_COLORS.fullmatch(str(raw_mode))):
         return tile
-    rebuild = getattr(tile, "_make", tuple)  # a named tuple from Pillow 11 on
-    return rebuild((*tile[:3], (match[1] + OTHER_BYTE_ORDER[match[2]], *others)))
+    return tile._replace(args=(match[1] + OTHER_BYTE_ORDER[match[2]], *others))
 
 
 def _to_8_bit(file: Any, ignores_metadata: bool, deep: Array | None, pixel_range: PixelRange | None) -> Any:

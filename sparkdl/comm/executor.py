@@ -33,11 +33,6 @@ class OpCode(Enum):
     WAIT = "wait"  # wait for an earlier send to complete
 
 
-# Before Python 3.12, looking up an enum member on its class is too slow for the loop in `execute_schedule`.
-_SEND, _COPY, _REDUCE = OpCode.SEND, OpCode.COPY, OpCode.REDUCE
-_STAGE, _MERGE_HIGHER, _WAIT = OpCode.STAGE, OpCode.MERGE_HIGHER, OpCode.WAIT
-
-
 class Instruction(NamedTuple):
     """One operation of a collective, such as sending the vector elements [start, stop) to a peer.
 
@@ -143,21 +138,21 @@ def execute_schedule(t: Transport, program: CompiledSchedule, vec: Array, op: Op
     scratch = _scratch.get_array(staged, vec.dtype) if staged else NO_DATA
     try:
         for act, peer, a, b, extra in program.instructions:
-            if act is _WAIT:
+            if act is OpCode.WAIT:
                 sends[extra].wait()
                 continue
             own = vec if b - a == count else vec[a:b]  # small vectors are sent whole, and a view has a cost
-            if act is _SEND:
+            if act is OpCode.SEND:
                 sends.append(t.isend(peer, tag, own))
-            elif act is _REDUCE:
+            elif act is OpCode.REDUCE:
                 t.recv_reduce(peer, tag, own, op)
-            elif act is _COPY:
+            elif act is OpCode.COPY:
                 t.recv(peer, tag, own)
             else:
                 other = scratch if b - a == staged else scratch[extra : extra + b - a]
-                if act is _STAGE:
+                if act is OpCode.STAGE:
                     t.recv(peer, tag, other)
-                elif act is _MERGE_HIGHER:
+                elif act is OpCode.MERGE_HIGHER:
                     REDUCERS[op](own, other, out=own)
                 else:
                     REDUCERS[op](other, own, out=own)

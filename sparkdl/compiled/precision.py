@@ -111,7 +111,7 @@ def has_bfloat16_instruction() -> bool:
 def round_to_bfloat16(x: Array) -> Array:
     """Return the nearest bfloat16 values as float32, with ties to even. Other types are converted to float32 first."""
     x = np.asarray(x, np.float32)
-    bits = np.atleast_1d(x).view(np.uint32)  # NumPy 1 would promote a scalar to int64
+    bits = np.atleast_1d(x).view(np.uint32)  # arithmetic on scalars warns of overflow
     upper = bits >> 16
     upper &= 1
     upper += bits

@@ -99,8 +99,7 @@ class StageWriter(MLWriter):
         extra: dict[str, Any] = {"format_version": FORMAT_VERSION}
         extra |= {} if summary is None else {SUMMARY: {"seconds": summary.seconds, "stopReason": summary.stopReason}}
         extra |= {name: stringify_non_finite(getattr(stage, name)) for name in SEARCH_RESULTS if hasattr(stage, name)}
-        context = _get_session_or_context(self.sparkSession)
-        metadata = DefaultParamsWriter._get_metadata_to_save(stage, context, extra, values)
+        metadata = DefaultParamsWriter._get_metadata_to_save(stage, self.sparkSession, extra, values)
         return contents | {"metadata/part-00000": metadata.encode() + b"\n"}
 
     def _serialize_params(self, is_fitted_model: bool) -> tuple[dict[str, Any], TrainedModel | None]:
@@ -148,8 +147,7 @@ class StageReader[S: Params](MLReader[Any]):
         """
         path = _resolve_path(os.fspath(path), self.sparkSession)
         path = find_complete_folder(get_session_filesystem(path, self.sparkSession), path, ["metadata"])
-        context = _get_session_or_context(self.sparkSession)
-        metadata = DefaultParamsReader.loadMetadata(path, context)
+        metadata = DefaultParamsReader.loadMetadata(path, self.sparkSession)
         version = check_format_version(metadata, FORMAT_VERSION, path)
         name = f"{self._cls.__module__}.{self._cls.__name__}"
         if metadata["class"] != name:
@@ -167,7 +165,7 @@ class StageReader[S: Params](MLReader[Any]):
             stage._set(**{INITIAL: load(posixpath.join(path, INITIAL))})
         for folder in stage.nested:
             if get_session_filesystem(path, self.sparkSession).exists(posixpath.join(path, folder)):
-                inner: Any = DefaultParamsReader.loadParamsInstance(posixpath.join(path, folder), context)
+                inner: Any = DefaultParamsReader.loadParamsInstance(posixpath.join(path, folder), self.sparkSession)
                 setattr(stage, folder, inner)
         for name in SEARCH_RESULTS:
             if name in metadata:
@@ -191,11 +189,3 @@ def _resolve_path(path: str, spark: Any) -> str:
         if any((jvm_folder / parent / "metadata" / "_SUCCESS").exists() for parent in Path(path).parents):
             return str(jvm_folder / path)
     return os.path.abspath(path)
-
-
-def _get_session_or_context(spark: Any) -> Any:
-    """Return the SparkSession under Spark Connect, and the SparkContext otherwise.
-
-    Spark ML's metadata functions accept a session only from Spark 4 on.
-    """
-    return spark if is_connect_session(spark) else spark.sparkContext

@@ -56,9 +56,8 @@ def _list_commands(spark: SparkSession, tags: set[str]) -> dict[str, str]:
         commands[f"\ncancelJobGroup\n{get_command_part(group)}"] = "cancelJobGroup"
     for tag in tags:
         commands[f"\ncancelJobsWithTag\n{get_command_part(tag)}"] = "cancelJobsWithTag"
-    if not context.version.startswith("3."):  # classic sessions have tags since Spark 4.0
-        for tag in spark.getTags():
-            commands[f"\n{session}\ninterruptTag\n{get_command_part(tag)}"] = "interruptTag"
+    for tag in spark.getTags():
+        commands[f"\n{session}\ninterruptTag\n{get_command_part(tag)}"] = "interruptTag"
     return commands
 
 

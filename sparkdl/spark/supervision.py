@@ -28,8 +28,7 @@ def supervise_session(spark: SparkSession) -> Iterator[StopRequest]:
         TrainingError: If the block fails because the driver's JVM has ended or run out of memory.
     """
     with use_stop_request() as request, ExitStack() as stack:
-        lacks_tracker = is_connect_session(spark) and not hasattr(type(spark), "registerProgressHandler")  # Spark 3.5
-        if request.is_watched or lacks_tracker:
+        if request.is_watched:
             yield request
             return
         find_failure = _start_watching(spark, request, stack)

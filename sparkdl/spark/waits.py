@@ -146,9 +146,6 @@ def watch_jobs(
     A block that also does other work than waiting for Spark must set `long_tasks`.
     """
     is_connect = spark_jobs.is_connect_session(spark)
-    if is_connect and not hasattr(type(spark), "registerProgressHandler"):  # before Spark 4.0
-        yield
-        return
     jobs = spark_jobs.ConnectJobTracker(spark) if is_connect else spark_jobs.SparkJobTracker(spark.sparkContext)
     with jobs, WaitMonitor(jobs, purpose, long_tasks=long_tasks, limit_s=limit_s):
         yield

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl._base.versions import from_arrow_schema, to_arrow, to_arrow_schema
+from sparkdl._base.versions import from_arrow_schema, to_arrow_schema
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
@@ -288,7 +288,7 @@ def collect(frame: Frame) -> pa.Table:
 
     try:
         with watch_jobs(frame.sparkSession, "summarize the rows"):
-            return to_arrow(frame)
+            return frame.toArrow()
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
 

@@ -21,9 +21,6 @@ def check_statistics_are_merged_on_the_executors(spark):
         sizes = [len(handle.stats) for handle in far.kept.write()]
         assert [size > 0 for size in sizes] == [True, True, False, False, False, False]
         assert sum(sizes) < 35e6
-        batches = (
-            df.toArrow().to_batches() if hasattr(df, "toArrow") else df._collect_as_arrow()  # before Spark 4.0
-        )
-        with write_local_shards(batches, spec, 1, folder) as near:
+        with write_local_shards(df.toArrow().to_batches(), spec, 1, folder) as near:
             assert far.info.preprocess.to_json() == near.info.preprocess.to_json()
             assert far.info.class_counts == (16_000,) * 3

@@ -12,10 +12,9 @@ from pyspark.ml.classification import OneVsRest
 from pyspark.ml.feature import IndexToString, OneHotEncoder, VectorAssembler
 from pyspark.ml.linalg import Vectors
 from pyspark.sql import functions as F
-from pyspark.sql import types as T
 
 import sparkdl
-from sparkdl._base.versions import create_dataframe, to_arrow
+from sparkdl._base.versions import create_dataframe
 from sparkdl.data import Number, Text, read_path
 from sparkdl.data.spark.columns import match_columns, quote_name
 from sparkdl.data.spark.files import read_files
@@ -75,7 +74,7 @@ def test_a_folder_of_differing_files_has_the_same_rows_with_and_without_spark(se
     local = pa.Table.from_batches(read_path(tmp_path, names))
     frame = match_columns(read_files(spark, str(tmp_path), columns=names), names)
     assert local.to_pydict() == expected
-    assert to_arrow(frame.select(*map(quote_name, names))).sort_by("id").to_pydict() == expected
+    assert frame.select(*map(quote_name, names)).toArrow().sort_by("id").to_pydict() == expected
 
 
 def make_rows():
@@ -156,10 +155,7 @@ def test_intervals_and_times_of_day_are_numbers_on_both_paths(spark, tmp_path):
     model = sparkdl.fit(spans, ONE, spec, training=QUICK, workers=1)
     expected = model.predict(pd.DataFrame({"wait": pd.to_timedelta(range(60), "min"), "age": range(60)})).ravel()
     np.testing.assert_allclose(model.predict(str(tmp_path / "spans")).ravel(), expected, atol=1e-4)
-    frames = [spans]
-    if hasattr(T, "CalendarIntervalType"):  # PySpark 3.5 cannot even return the schema of such a DataFrame
-        frames.append(spans.withColumn("wait", F.expr("make_interval(0, 0, 0, 0, 0, y)")))
-    for frame in frames:
+    for frame in (spans, spans.withColumn("wait", F.expr("make_interval(0, 0, 0, 0, 0, y)"))):
         np.testing.assert_allclose(
             [r[0] for r in model.transform(frame).select("prediction").collect()], expected, atol=1e-4
         )
@@ -194,7 +190,6 @@ def test_a_few_times_of_day_are_the_same_categories_on_both_paths(spark, tmp_pat
     assert model.measure_unseen_categories(path) == {"at": 0}
 
 
-@pytest.mark.skipif(not hasattr(F, "collate"), reason="not applicable: this Spark has no collations")
 def test_collations_change_neither_text_nor_series(spark):
     texts = [f"the order number {i} was really very {('good', 'bad')[i % 2]}" for i in range(60)]
     rows = create_dataframe(spark, pa.table({"text": texts, "label": np.arange(60) % 2}))

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from sparkdl import attach_events, config, lake, load
-from sparkdl._base.versions import create_dataframe, to_arrow
+from sparkdl._base.versions import create_dataframe
 from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.fitting.run import refit
 from sparkdl.lake.sources.factory import open_source
@@ -24,7 +24,7 @@ def compare_with_local_join(spark, times):
     spark.conf.set("spark.sql.session.timeZone", "Europe/Paris")
     try:
         joined = attach_events(create_dataframe(spark, rows), create_dataframe(spark, events).repartition(3), **options)
-        found = to_arrow(joined).sort_by("number")
+        found = joined.toArrow().sort_by("number")
     finally:
         spark.conf.set("spark.sql.session.timeZone", previous)
     local = attach_events(rows, events, **options).sort_by("number")

@@ -217,17 +217,6 @@ def test_executors_map_one_file_of_weights(spark: SparkSession) -> None:
     assert Path(path).is_file()
 
 
-def test_pandas_udf_fallback_returns_nulls_for_invalid_rows(
-    model: TrainedModel, frame: DataFrame, expected: dict[float, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delattr(F, "arrow_udf", raising=False)  # as in Spark 3.5 and 4.0
-    scored = model.transform(frame).select("x", "prediction", "probability").collect()
-    assert {row.x: row.prediction for row in scored} == expected
-    for row in scored:
-        assert (row.probability is None) == (row.prediction is None)
-        assert row.probability is None or model.classes[row.probability.argmax()] == row.prediction
-
-
 def test_plain_types_and_unseen_categories(spark: SparkSession) -> None:
     table = pa.table({"city": ["Ulm", "Kiel"] * 4, "y": [3, 7] * 4})
     model = sparkdl.fit(table, Dense(2), DataSpec(("city",), "y"), training=Training(epochs=1), workers=1)
@@ -250,8 +239,7 @@ def test_thousands_of_classes_fit_into_the_default_heap(spark: SparkSession, tmp
 
 
 @pytest.mark.long
-def test_pandas_udf_fallback_keeps_large_ids(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(F, "arrow_udf", raising=False)
+def test_large_ids_beside_nulls_stay_distinct(spark: SparkSession) -> None:
     table = pa.table({"id": [2**60, 2**60 + 1, None], "y": [0, 1, 0]})
     spec = DataSpec(("id",), "y", columns={"id": Category()})
     model = sparkdl.fit(table, Dense(2), spec, training=Training(epochs=1), workers=1)

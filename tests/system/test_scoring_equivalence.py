@@ -137,13 +137,6 @@ def test_spark_apis_agree(case: Case, spark: SparkSession, tmp_path: Path) -> No
     case.check_frame(ServedModel(registry).transform(df), "registry")
 
 
-@with_all_columns
-def test_pandas_udf_fallback_agrees(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(F, "arrow_udf", raising=False)  # as in Spark 3.5 and 4.0
-    case.check_frame(case.model.transform(case.df), "transform")
-    case.check_frame(case.df.withColumn("probability", case.model.predict_udf("probability")(F.struct("*"))), "UDF")
-
-
 @pytest.mark.filterwarnings("ignore")  # MLflow's own warnings
 def test_mlflow_agrees(case: Case, spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pyfunc = pytest.importorskip("mlflow.pyfunc")

@@ -9,7 +9,6 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl._base.versions import to_arrow
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.spark import SparkSource
 from sparkdl.ml import NeuralNetworkClassifier
@@ -89,7 +88,7 @@ def test_the_sample_equals_the_first_rows_as_arrow_data(spark, request):
     values += ["TIMESTAMP_NTZ'2024-03-31 02:30:59.000001'", "TIMESTAMP_NTZ'1500-01-01 23:59:01.5'"]
     df = spark.range(2).selectExpr(*(f"IF(id = 0, NULL, {value}) `v.{i}`" for i, value in enumerate(values)))
     sample = open_source(df).read_sample(df.columns)
-    expected = to_arrow(df)
+    expected = df.toArrow()
     assert sample.schema.types == expected.schema.types
     assert repr(sample.to_pydict()) == repr(expected.to_pydict())
 

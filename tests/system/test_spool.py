@@ -15,7 +15,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from pyspark.ml.linalg import Vectors, VectorUDT
-from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
 from sparkdl import DataSpec
@@ -26,7 +25,6 @@ from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.shards.shard import Shard
-from sparkdl.data.spark.columns import _find_key_hashing_to_each_partition
 from sparkdl.data.spark.materialize import resolve_dataframe_storage, write_shards
 from sparkdl.errors import ConfigError, DataError, TrainingError
 from sparkdl.spark.errors import summarize_error
@@ -197,14 +195,6 @@ def test_column_names_may_contain_special_characters(spark):
     df = spark.createDataFrame([(1.0, 0), (2.0, 1)], "`petal.length (cm)` double, `la``bel` int")
     with write_shards(df, DataSpec(("petal.length (cm)",), "la`bel"), 1) as shards:
         assert shards.info.train_rows == 2
-
-
-def test_hash_keys_reach_every_partition(spark):
-    """Spark 4.0 has no other way to choose a partition."""
-    counts = (1, 2, 7, 100)
-    keys = [(key, parts) for parts in counts for key in _find_key_hashing_to_each_partition(parts)]
-    actual = spark.createDataFrame(keys, "key int, parts int").select(F.expr("pmod(hash(key), parts)")).collect()
-    assert [part for (part,) in actual] == [part for parts in counts for part in range(parts)]
 
 
 def scratch_files(spark):

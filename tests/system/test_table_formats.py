@@ -10,7 +10,6 @@ import pyarrow.parquet as pq
 import pytest
 
 from sparkdl._base.spark_settings import override_setting
-from sparkdl._base.versions import to_arrow
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
@@ -39,9 +38,10 @@ def read(spark, lake, values=None):
     manifest = source.list_partitions(LAST[lake.type])
     values = manifest.partition_values if values is None else values
     return sort_rows(
-        to_arrow(
-            source.read(manifest, values).where(build_partition_filter(lake.partition, values, lake.type))
-        ).to_pylist()
+        source.read(manifest, values)
+        .where(build_partition_filter(lake.partition, values, lake.type))
+        .toArrow()
+        .to_pylist()
     )
 
 
@@ -80,14 +80,11 @@ def test_row_count_that_contradicts_the_log_is_rejected(spark, tmp_path):
 
 
 @pytest.mark.versions
-def test_old_deltalake_rejects_deletion_vectors(spark, tmp_path, monkeypatch):
+def test_old_deltalake_is_rejected(spark, tmp_path, monkeypatch):
     table = deltalake.DeltaTable.create(tmp_path, pa.schema({"x": pa.int64(), "day": pa.date32()}), partition_by="day")
     table.alter.add_feature(deltalake.TableFeatures.DeletionVectors, allow_protocol_versions_increase=True)
     monkeypatch.setattr(deltalake, "__version__", "1.6.6")
-    with pytest.raises(DataError, match=r"deletion vectors\. Upgrade to deltalake 1\.7"):
-        read(spark, LakeConfig("day", path=str(tmp_path), format="delta"))
-    monkeypatch.setattr(deltalake, "__version__", "1.6.0")
-    with pytest.raises(ConfigError, match=r"deltalake 1\.6\.6 or newer; got 1\.6\.0"):
+    with pytest.raises(ConfigError, match=r"deltalake 1\.7 or newer; got 1\.6\.6"):
         read(spark, LakeConfig("day", path=str(tmp_path), format="delta"))
 
 
@@ -240,12 +237,12 @@ def test_public_delta_tables_give_the_reference_rows(spark, find_data):
     for path in tables:
         source = open_source(spark, LakeConfig("unused", path=str(path), format="delta"))
         try:
-            actual = to_arrow(source.read_all(Manifest("delta", "date", until=LAST["date"])))
+            actual = source.read_all(Manifest("delta", "date", until=LAST["date"])).toArrow()
         except DataError as e:
             rejected[path.name] = str(e)
             continue
         if (path.parent / "expected").exists():
-            expected = to_arrow(spark.read.parquet(str(path.parent / "expected")))
+            expected = spark.read.parquet(str(path.parent / "expected")).toArrow()
         else:
             expected = pa.table(deltalake.DeltaTable(path).scan())
         if path.parent.name == "data-reader-partition-values":

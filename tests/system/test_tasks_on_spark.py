@@ -12,7 +12,6 @@ import pytest
 import sparkdl
 from sparkdl._base.versions import create_dataframe
 from sparkdl.cli.commands import predict, train
-from sparkdl.data.spark import arrow_function
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
 from tests.support.task_rows import FEATURES, fit_quickly, make_rows
 
@@ -58,10 +57,7 @@ def test_classifier_predicts_tags_and_top_k(spark):
 
 
 @pytest.mark.versions
-@pytest.mark.parametrize("force_pandas", [False, True])
-def test_new_columns_are_null_for_skipped_rows(spark, tagger, monkeypatch, force_pandas):
-    if force_pandas:
-        monkeypatch.setattr(arrow_function, "has_arrow_udf", lambda: False)
+def test_new_columns_are_null_for_skipped_rows(spark, tagger):
     rows = ROWS[:2].assign(x=[np.inf, 1.0])
     df = create_dataframe(spark, pa.Table.from_pandas(rows))
     skipped, valid = tagger.transform(df, top_k=2, attributions="why").collect()

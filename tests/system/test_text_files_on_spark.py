@@ -13,7 +13,6 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec
-from sparkdl._base.versions import to_arrow
 from sparkdl.api.sources import materialize_shards
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import PredictionOutputOptions
@@ -47,7 +46,7 @@ def test_files_of_different_layouts_are_joined_by_name(spark, tmp_path):
     for i, name in enumerate(names):
         (tmp_path / f"é b/value=0{i}").mkdir(parents=True)
         (tmp_path / f"é b/value=0{i}" / name).write_bytes(VARIANTS[name])
-    rows = to_arrow(read_files(spark, tmp_path / "é b", spec=SPEC, text_columns=["value"])).sort_by("value").to_pylist()
+    rows = read_files(spark, tmp_path / "é b", spec=SPEC, text_columns=["value"]).toArrow().sort_by("value").to_pylist()
     assert rows == [row | {"value": f"0{i}"} for i in range(len(names)) for row in ROWS]
 
 
@@ -55,7 +54,7 @@ def test_files_of_different_layouts_are_joined_by_name(spark, tmp_path):
 @pytest.mark.parametrize("name", ["german.csv", "excel-unicode.csv", "backslashes.csv", "markers.ndjson", "array.json"])
 def test_split_files_give_the_same_rows(session, tmp_path, name):
     (tmp_path / name).write_bytes(VARIANTS[name])
-    assert to_arrow(read_files(session, tmp_path, spec=SPEC)).to_pylist() == ROWS
+    assert read_files(session, tmp_path, spec=SPEC).toArrow().to_pylist() == ROWS
 
 
 @pytest.mark.long
@@ -178,7 +177,7 @@ def test_data_text_keeps_leading_zeros_in_csv_columns_and_parquet_folders(spark,
     spec = DataSpec("zip", "y", text="zip")
     (tmp_path / "a.csv").write_text("zip,y\n01067,1\n")
     read_files(spark, tmp_path / "a.csv", spec=spec).write.partitionBy("zip").parquet(str(tmp_path / "table"))
-    assert to_arrow(read_files(spark, tmp_path / "table", spec=spec)).to_pylist() == [{"zip": "01067", "y": 1}]
+    assert read_files(spark, tmp_path / "table", spec=spec).toArrow().to_pylist() == [{"zip": "01067", "y": 1}]
 
 
 @pytest.mark.long
@@ -210,7 +209,7 @@ def test_parquet_backup_files_are_not_data(spark, tmp_path):
 def test_readme_and_deleted_delta_rows_are_not_data(spark, tmp_path):
     (tmp_path / "a.csv").write_bytes(VARIANTS["appended.csv"])
     (tmp_path / "README.md").write_text("# Sales\nExported daily\n")
-    assert to_arrow(read_files(spark, tmp_path, spec=SPEC)).to_pylist() == ROWS
+    assert read_files(spark, tmp_path, spec=SPEC).toArrow().to_pylist() == ROWS
     pytest.importorskip("deltalake").write_deltalake(tmp_path / "delta", pa.table({"x": [1]}))
     with pytest.raises(DataError, match="files of the Delta table"):
         read_files(spark, tmp_path / "delta/*.parquet")
@@ -222,7 +221,7 @@ def test_a_byte_order_mark_overrides_the_encoding_on_spark(session, tmp_path):
     for encoding in ("cp1250", "utf-8-sig"):
         (tmp_path / f"{encoding}.csv").write_text("city\n" + "Łódź\n" * 200, encoding)
     rows = read_files(session, tmp_path, options={"encoding": "cp1250"})
-    assert to_arrow(rows).to_pydict() == {"city": ["Łódź"] * 400}
+    assert rows.toArrow().to_pydict() == {"city": ["Łódź"] * 400}
 
 
 @pytest.mark.long

@@ -28,7 +28,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.arrow_function import create_udf, has_arrow_udf
+from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.data.spark.columns import (
     Groups,
     combine_columns_into_arrays,
@@ -107,7 +107,8 @@ def transform(
     df = split_planned_rows(plan, cost) if split else df
     if cost.is_sampled and COPY in df.columns:
         sources[COPY] = COPY
-    arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
+    arguments, groups = combine_columns_into_arrays(df, list(sources.values()))
+    to_batch = partial(_rebuild_batch_from_udf_arguments, list(sources), groups)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch, is_small=is_small)
     struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
     # Spark would push a filter on a plain column below the projection, and run the UDF twice. It pushes only the
@@ -238,45 +239,8 @@ def _add_source_columns(
     return df.withColumns(computed) if computed else df, sources
 
 
-def _plan_udf_arguments(
-    df: DataFrame, sources: Mapping[str, str], info: DataInfo
-) -> tuple[list[Column], Callable[..., pa.RecordBatch]]:
-    """Return the UDF's argument columns and the function that rebuilds a feature batch from them.
-
-    pandas UDFs drop time zones and round 64-bit IDs when a batch has nulls, so these values are sent as strings.
-    """
-    as_text: dict[str, tuple[Column, list[pa.DataType]]] = {}
-    if not has_arrow_udf():
-        categorical = {part.name for part in getattr(info.shape, "parts", ()) if part.size}
-        for name, source in sources.items():
-            column = quote_column(source)
-            dtype = df.schema[source].dataType.simpleString()
-            if dtype == "timestamp":
-                zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
-                as_text[name] = F.unix_micros(column).cast("string"), [pa.int64(), pa.timestamp("us", zone)]
-            elif name in categorical and dtype == "bigint":
-                as_text[name] = column.cast("string"), [pa.int64()]
-            elif name in categorical and dtype == "array<bigint>":
-                as_text[name] = column.cast("array<string>"), [pa.list_(pa.int64())]
-    names = [name for name in sources if name not in as_text]
-    arguments, groups = combine_columns_into_arrays(df, [sources[name] for name in names])
-    casts: list[list[pa.DataType]] = [[] for _ in arguments]
-    for name, (column, types) in as_text.items():
-        groups += ((len(names),),)
-        names.append(name)
-        arguments.append(column)
-        casts.append(types)
-    return arguments, partial(_rebuild_batch_from_udf_arguments, names, groups, casts)
-
-
-def _rebuild_batch_from_udf_arguments(
-    names: Sequence[str], groups: Groups, casts: Sequence[Sequence[pa.DataType]], *arguments: pa.Array
-) -> pa.RecordBatch:
-    columns = list(arguments)
-    for i, types in enumerate(casts):
-        for dtype in types:
-            columns[i] = columns[i].cast(dtype)
-    batch = pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))])
+def _rebuild_batch_from_udf_arguments(names: Sequence[str], groups: Groups, *columns: pa.Array) -> pa.RecordBatch:
+    batch = pa.RecordBatch.from_arrays(list(columns), [f"c{i}" for i in range(len(columns))])
     return split_arrays_into_columns(batch, names, groups)
 
 

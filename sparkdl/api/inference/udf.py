@@ -13,16 +13,10 @@ from pyspark.sql import Column, SparkSession
 
 from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inference.session_zone import (
-    find_task_time_zone,
-    list_columns_with_time_zone,
-    restore_session_time_zone,
-)
 from sparkdl.api.inference.spark import create_scoring_udf
 from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
 from sparkdl.data.names import match_batch
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.arrow_function import has_arrow_udf
 from sparkdl.data.spark.columns import is_case_sensitive
 from sparkdl.data.spark.parallelism import count_slots
 from sparkdl.data.spark.scoring_tasks import TEXT_WAVES
@@ -54,15 +48,8 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
             *(tasks, tasks),
         )
     names = scorer.data.scoring_spec.required_columns
-    case_sensitive = is_case_sensitive(spark)
-    zoned = {} if has_arrow_udf() else list_columns_with_time_zone(scorer.data)
-    zone = str(spark.conf.get("spark.sql.session.timeZone"))
-
-    def build_feature_batch(*columns: pa.Array) -> pa.RecordBatch:
-        batch = _build_batch_from_arguments(names, columns, case_sensitive)
-        return restore_session_time_zone(batch, zoned, find_task_time_zone(zone) or zone)
-
-    udf = create_scoring_udf(spark, scorer, build_feature_batch, wanted[0] if len(wanted) == 1 else None)
+    to_batch = functools.partial(_build_batch_from_arguments, names, is_case_sensitive(spark))
+    udf = create_scoring_udf(spark, scorer, to_batch, wanted[0] if len(wanted) == 1 else None)
 
     @functools.wraps(udf)  # copies the attributes that spark.udf.register reads
     def predict(*columns: Column | str) -> Any:
@@ -73,9 +60,7 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     return predict
 
 
-def _build_batch_from_arguments(
-    names: Sequence[str], columns: Sequence[pa.Array], case_sensitive: bool
-) -> pa.RecordBatch:
+def _build_batch_from_arguments(names: Sequence[str], case_sensitive: bool, *columns: pa.Array) -> pa.RecordBatch:
     """Build a feature batch from positional UDF arguments or from a single struct argument."""
     dtype = columns[0].type
     is_file = is_file_struct_type(dtype) and not {*names} <= {"bytes", "path"}

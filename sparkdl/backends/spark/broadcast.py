@@ -206,7 +206,7 @@ def _delete_file_when_unused(broadcast: Broadcast[Any]) -> None:
     internals: Any = broadcast
     gateway = internals._sc._gateway
     java = gateway.jvm.java
-    with suppress(TypeError, *SPARK_ERRORS):  # Java 8 has no Cleaner, and a platform may restrict Py4J
+    with suppress(TypeError, *SPARK_ERRORS):  # a platform may restrict Py4J
         if gateway not in _cleaners:
             _cleaners[gateway] = java.lang.ref.Cleaner.create()
         invoke = java.lang.invoke

@@ -70,7 +70,7 @@ def pin_local_versions() -> dict[str, str]:
 
 
 def choose_spark_version(requested: str | None) -> str:
-    """Return the release, such as "3.5.5", that was requested or that `sparkdl submit` would use.
+    """Return the release, such as "4.3.0", that was requested or that `sparkdl submit` would use.
 
     Raises:
         ConfigError: If the version is malformed or cannot be found.
@@ -79,9 +79,9 @@ def choose_spark_version(requested: str | None) -> str:
         home = find_spark_home()
         jar = next(home.glob("jars/spark-core_*.jar"), None)
         if jar is None:
-            raise ConfigError(f"Cannot tell the Spark version of {home}. Pass the cluster's, as in --spark 3.5.5.")
+            raise ConfigError(f"Cannot tell the Spark version of {home}. Pass the cluster's, as in --spark 4.3.0.")
         requested = jar.stem.split("-", 2)[2]
     release = re.match(r"\d+\.\d+(\.\d+)?", requested)  # vendors append their own numbers
     if release is None:
-        raise ConfigError(f"--spark takes a version such as 3.5.5 or 4.0; got {requested!r}.")
+        raise ConfigError(f"--spark takes a version such as 4.3.0 or 4.1; got {requested!r}.")
     return release[0]

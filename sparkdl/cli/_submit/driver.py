@@ -192,7 +192,7 @@ def _finish_yarn_attempt(code: int, diagnostics: str, *, may_retry: bool) -> Non
     """Give Spark's ApplicationMaster its final status, which makes it shut down.
 
     Spark has no public way to set the diagnostics or to decline further attempts. The members used here are the same in
-    Spark 3.5 to 4.3.
+    Spark 4.1 to 4.3.
     """
     from py4j.protocol import Py4JError
 

@@ -1,6 +1,6 @@
 """Pack sparkdl and its dependencies into a Python environment for a cluster. Spark itself is left out.
 
-  sparkdl pack --spark 3.5.5 --extras cloud,pretrained
+  sparkdl pack --spark 4.3.0 --extras cloud,pretrained
   sparkdl submit --master yarn --deploy-mode cluster --environment env.tar.gz train config.toml
 
 Run it on a machine with the nodes' operating system. The archive links to a Python that the nodes must have.
@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from sparkdl._base.stopping import handle_signal
-from sparkdl._base.versions import list_spark_requirements
+from sparkdl._base.versions import check_cluster_versions
 from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.cli._packing.requirements import MATCHED, choose_spark_version, list_requirements, pin_local_versions
@@ -59,7 +59,8 @@ def run(args: argparse.Namespace) -> int:
     _check_output(args)
     spark = choose_spark_version(args.spark)
     interpreter = inspect_interpreter(args.python)
-    requirements = [*list_requirements(args.extras), *list_spark_requirements(spark, interpreter.version)]
+    check_cluster_versions(spark, interpreter.version)
+    requirements = list_requirements(args.extras)
     pip_arguments = _build_pip_arguments(args)
     python = "Python {}.{}".format(*interpreter.version)
     target = Path(args.output)

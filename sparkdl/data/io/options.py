@@ -78,8 +78,7 @@ class DataFiles:
     - Spark cannot split a text file across tasks if the file is gzip-compressed, is UTF-16 or UTF-32, is a JSON array,
       has one word per line, or contains a quoted line break.
     - Nanosecond timestamps are truncated to microseconds.
-    - Parquet columns that Spark cannot read, such as float16, must be unused. Spark 3.5 cannot open a file
-      with a float16 column.
+    - Parquet columns that Spark cannot read, such as float16, must be unused.
     - Spark reads the durations and periods in a Parquet file from pandas as plain integers. The commands check their
       unit against the model's unit, but `spark.read` and retraining from a lake do not.
     - Small CSV integers have 32 bits instead of 64, so a purely numeric table can get a different validation split.

@@ -16,7 +16,7 @@ from pyspark.sql import types as T
 
 from sparkdl._base.counting import RowCounter
 from sparkdl._base.stopping import StopRequest
-from sparkdl._base.versions import to_arrow, to_arrow_schema
+from sparkdl._base.versions import to_arrow_schema
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
@@ -146,7 +146,7 @@ class SparkSource(Source):
         rows, groups = columns.select_columns_as_arrays(self.rows, names)
         total = self.count_rows()
         with watch_jobs(self.spark, "sample the data"):
-            table = to_arrow(rows.sample(fraction=count / total, seed=0) if total > count else rows)
+            table = (rows.sample(fraction=count / total, seed=0) if total > count else rows).toArrow()
         return [columns.split_arrays_into_columns(part, names, groups) for part in table.combine_chunks().to_batches()]
 
     def tally(self, names: Sequence[str], count: Tally, schema: str, purpose: str, most: int = 0) -> list[Any]:
@@ -238,7 +238,7 @@ def _collect_first_rows(df: DataFrame, fields: Sequence[T.StructField], count: i
             if (shortened := _shorten(f"c{i}", kind)) is not None:
                 rows = rows.withColumn(f"c{i}", shortened)
         if not all(kind.typeName() in TAKEN_TYPES for kind in types):
-            return to_arrow(rows.limit(count)).rename_columns(schema.names), False
+            return rows.limit(count).toArrow().rename_columns(schema.names), False
         taken = rows.selectExpr(*(TAKEN_TYPES[t.typeName()].format(f"c{i}") for i, t in enumerate(types))).take(count)
     return pa.table([pa.array([row[i] for row in taken], own.type) for i, own in enumerate(schema)], schema.names), True
 

@@ -76,7 +76,7 @@ class InputPlan:
     @cached_property
     def _explained(self) -> str:
         try:
-            return explain(self._selected).replace("PythonMapInArrow", "MapInArrow")  # its name in Spark 3.5
+            return explain(self._selected)
         except SPARK_ERRORS:  # the job that reads the rows reports an invalid query
             return ""
 

@@ -28,7 +28,7 @@ from sparkdl.data.shards.writer import TrainValidWriter
 from sparkdl.data.spark._disks import claim_scratch_folder
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark._known_plans import classify_query
-from sparkdl.data.spark.columns import TableReader, repartition_by_id
+from sparkdl.data.spark.columns import TableReader
 from sparkdl.data.spark.handles import (
     HANDLES,
     CachedShardLocations,
@@ -112,7 +112,7 @@ class ShardJobs:
         if not is_connect_session(spark):
             return shuffle_frames(packed, len(placement.parts), "part")
         blocks = reduce(DataFrame.unionAll, (source.mapInArrow(encode, BLOCKS) for source, encode in packed))
-        return repartition_by_id(blocks, len(placement.parts), "part")
+        return blocks.repartitionById(len(placement.parts), "part")
 
     def shuffle_blocks(
         self, blocks: DataFrame | RDD[pa.RecordBatch], placement: Placement
@@ -121,7 +121,7 @@ class ShardJobs:
         packings = None if self.is_spread else self.packings
         regroup = partial(_regroup_shuffled_blocks, placement, packings, self.checksums)
         if isinstance(blocks, DataFrame):
-            return repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), len(placement.parts), "part")
+            return blocks.mapInArrow(regroup, BLOCKS).repartitionById(len(placement.parts), "part")
         return repartition_batches(blocks.mapPartitions(regroup), len(placement.parts), "part")
 
     def plan_writing(self, blocks: DataFrame | RDD[pa.RecordBatch], shards: int, folder: str) -> CachedShardLocations:
@@ -143,7 +143,7 @@ class ShardJobs:
         try:
             copied = old.frame.mapInArrow(partial(_regroup_shard_files, placement), BLOCKS)
             write = partial(_write_shard, folder, self.packings, self.key)
-            new.write_from(repartition_by_id(copied, parts, "part").mapInArrow(write, HANDLES))
+            new.write_from(copied.repartitionById(parts, "part").mapInArrow(write, HANDLES))
         except SPARK_ERRORS as error:  # `new` then reads the source, which also reports any lasting failure
             if find_cancellation(error) is not None:
                 raise

@@ -152,39 +152,6 @@ def _transpose_indices(rows: int, columns: int) -> pa.Array:
     return pa.array(indices.T.ravel())
 
 
-def repartition_by_id(df: DataFrame, parts: int, name: str) -> DataFrame:
-    """Repartition `df` into `parts` partitions, using the integer column `name` as the partition ID."""
-    if hasattr(df, "repartitionById"):
-        return df.repartitionById(parts, name)
-    # Up to Spark 4.0 there is only hash partitioning, so map each ID to a number that hashes to it.
-    numbers = F.array(*(F.lit(number) for number in _find_key_hashing_to_each_partition(parts)))
-    return df.repartition(parts, F.get(numbers, quote_column(name)))
-
-
-@lru_cache(maxsize=8)
-def _find_key_hashing_to_each_partition(num_partitions: int) -> tuple[int, ...]:
-    """Find, for each partition, an integer that Spark's hash partitioning assigns to it."""
-    keys: Array = np.full(num_partitions, -1)
-    start, step = 0, 16 * num_partitions
-    while (keys < 0).any():
-        numbers = np.arange(start, start + step, dtype=np.uint32)
-        keys[_murmur3(numbers).astype(np.int64) % num_partitions] = numbers
-        start += step
-    return tuple(keys.tolist())
-
-
-def _murmur3(numbers: Array) -> Array:
-    """Compute Spark's hash of integers: 32-bit Murmur3 with seed 42."""
-    k = numbers * np.uint32(0xCC9E2D51)
-    k = (k << np.uint32(15) | k >> np.uint32(17)) * np.uint32(0x1B873593)
-    h = k ^ np.uint32(42)
-    h = (h << np.uint32(13) | h >> np.uint32(19)) * np.uint32(5) + np.uint32(0xE6546B64)
-    h ^= np.uint32(4)  # bytes hashed
-    for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35), (16, 1)):
-        h = (h ^ h >> np.uint32(shift)) * np.uint32(factor)
-    return h.view(np.int32)
-
-
 def quote_column(name: str) -> Column:
     """Refer to a column by its literal name, which may contain dots or backticks."""
     return F.col(quote_name(name))

@@ -14,7 +14,6 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
-from sparkdl._base.versions import try_cast
 from sparkdl.data.event_join import plan
 from sparkdl.data.event_join.plan import DAY, EventJoin
 from sparkdl.data.io.arrow import is_text
@@ -120,11 +119,11 @@ def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Col
         local = values.cast("timestamp_ntz")
         return count_micros(local), local, F.lit((DAY - 1) * pa.types.is_date(kind))
     texts = F.when(~F.trim(values).isin(*plan.NO_TIME), F.trim(values))
-    parsed = F.when(texts.rlike(plan.ISO_TIME), try_cast(texts, "timestamp_ntz"))
+    parsed = F.when(texts.rlike(plan.ISO_TIME), texts.try_cast("timestamp_ntz"))
     error = F.raise_error(F.concat(F.lit(plan.BAD_TIME.format(name)), texts))
     local = F.coalesce(parsed, F.when(texts.isNotNull(), error))
     # The seconds are optional before an offset, but not for Spark.
-    instants = try_cast(F.regexp_replace(texts, r"^(.{11}\d\d:\d\d)(?!:)", "$1:00"), "timestamp")
+    instants = F.regexp_replace(texts, r"^(.{11}\d\d:\d\d)(?!:)", "$1:00").try_cast("timestamp")
     instants = F.when(texts.rlike(plan.UTC_OFFSET), F.unix_micros(instants))
     utc = F.expr(EPOCH) + F.expr("INTERVAL '0.000001' SECOND") * instants
     shown = F.convert_timezone(F.lit("UTC"), zone, utc)
@@ -138,7 +137,7 @@ def _select_keys(names: Sequence[str], types: plan.Types, forms: Sequence[str]) 
         values = quote_column(name)
         key = values if form == "same" else values.cast("string")
         if pa.types.is_floating(types[name]):  # pandas stores integers with nulls as floats
-            whole = try_cast(values, "long")
+            whole = values.try_cast("long")
             key = F.when(whole == values, whole.cast("string")).when(~F.isnan(values), key)
         keys.append((F.regexp_replace(key, plan.WHOLE_NUMBER, "$1") if form == "number" else key).alias(f"key{i}"))
     return keys

@@ -10,7 +10,6 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl._base.spark_settings import read_setting
-from sparkdl._base.versions import to_arrow
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
 from sparkdl.data.spark.columns import quote_column
@@ -39,7 +38,7 @@ def join_sentences(df: DataFrame, columns: Sequence[str], listed: Sequence[str])
     One task joins all rows, because a sentence may continue in the next partition.
     """
     rows = df.select(*(quote_column(name).alias(name) for name in columns))
-    sentence = find_sentence_column(to_arrow(rows.limit(SAMPLE_ROWS)), listed[0])
+    sentence = find_sentence_column(rows.limit(SAMPLE_ROWS).toArrow(), listed[0])
     if sentence is None:
         return df
     fields = [T.StructField(f.name, T.ArrayType(f.dataType) if f.name in listed else f.dataType) for f in rows.schema]

@@ -9,7 +9,6 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._base.versions import try_cast
 from sparkdl.data.io.normalize import NUMBER
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.io.text_table import CsvJsonReader
@@ -62,7 +61,7 @@ def _find_altered_columns(texts: DataFrame, schema: T.StructType, reader: CsvJso
     counts = []
     for field in fields:
         text = quote_column(field.name)
-        counts.append(F.count(F.when(~try_cast(text, field.dataType).cast("string").eqNullSafe(text), 1)))
+        counts.append(F.count(F.when(~text.try_cast(field.dataType).cast("string").eqNullSafe(text), 1)))
     with watch_jobs(texts.sparkSession, "infer the column types"):
         (altered,) = texts.agg(*counts).collect()
     stored_as_text = reader._copies.text_columns

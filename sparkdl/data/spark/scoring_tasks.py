@@ -25,7 +25,7 @@ from sparkdl._base.typing import Shape
 from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan
 from sparkdl.data.spark._known_plans import classify_query
-from sparkdl.data.spark.columns import quote_column, repartition_by_id
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, count_slots, round_to_tasks, weigh_network
 from sparkdl.data.stats.invalid_rows import POSITION
 
@@ -192,7 +192,7 @@ def _split_by_length(numbered: DataFrame, cost: RowCost, slots: int, tasks: int)
     waves = F.greatest(F.floor(F.count("*").over(whole) / (slots * TASK_ROWS)), F.lit(1))
     task = F.floor(F.least(waves * slots, F.lit(tasks)) * done / F.sum(work).over(whole))
     assigned = numbered.select("*", task.cast("int").alias(TASK))
-    return repartition_by_id(assigned, tasks, TASK).sortWithinPartitions(POSITION).drop(POSITION, TASK)
+    return assigned.repartitionById(tasks, TASK).sortWithinPartitions(POSITION).drop(POSITION, TASK)
 
 
 def _split_by_position(numbered: DataFrame, tasks: int, *, is_ordered: bool) -> DataFrame:

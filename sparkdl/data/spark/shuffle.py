@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyspark.serializers import NoOpSerializer, Serializer
 from pyspark.sql import DataFrame
 
-from sparkdl.data.spark.columns import TableReader, repartition_by_id
+from sparkdl.data.spark.columns import TableReader
 from sparkdl.spark.errors import retry_failed_rollbacks
 from sparkdl.spark.jobs import get_jvm
 from sparkdl.spark.session import fail_if_no_executors
@@ -51,7 +51,7 @@ def shuffle_frames(
     from pyspark import RDD  # absent from the Connect-only client package
 
     frames = (df.mapInArrow(partial(_map_to_keyed_rows, fn, partition_id_column), KEYED_ROWS) for df, fn in sources)
-    rows = repartition_by_id(reduce(DataFrame.unionAll, frames), num_partitions, "part").select("row")
+    rows = reduce(DataFrame.unionAll, frames).repartitionById(num_partitions, "part").select("row")
     context = rows.sparkSession.sparkContext
     dataset = getattr(rows._jdf, "as")(get_jvm(context).org.apache.spark.sql.Encoders.BINARY())
     with fail_if_no_executors(context):  # adaptive execution runs the shuffle here

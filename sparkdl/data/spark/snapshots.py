@@ -18,8 +18,6 @@ REFUSED = re.compile(r"(\(\S+\) )?\[\w*NOT_SUPPORTED")  # how an error starts if
 
 def checkpoint_locally(df: DataFrame, *, eager: bool = True) -> DataFrame | None:
     """Return `df.localCheckpoint()` in a Spark Connect session, or None if the server has no local checkpoints."""
-    if not hasattr(type(df.sparkSession), "registerProgressHandler"):  # both since Spark 4.0
-        return None
     try:
         return df.localCheckpoint(eager)
     except SPARK_ERRORS as e:

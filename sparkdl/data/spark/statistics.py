@@ -17,7 +17,6 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.shuffle import repartition_batches
 from sparkdl.data.spark.snapshots import hold_snapshot
 from sparkdl.spark.session import get_partition_index
@@ -78,7 +77,7 @@ def merge_in_tree(nodes: DataFrame | RDD[pa.RecordBatch], count: int, merge: Mer
     while count > 1:
         count = math.ceil(count / FAN_IN)
         if isinstance(nodes, DataFrame):
-            nodes = repartition_by_id(nodes, count, "parent").mapInArrow(merge_children, NODES)
+            nodes = nodes.repartitionById(count, "parent").mapInArrow(merge_children, NODES)
         else:
             nodes = repartition_batches(nodes, count, "parent").mapPartitions(merge_children)
     if isinstance(nodes, DataFrame):

@@ -93,14 +93,10 @@ def read_catalog_table(spark: SparkSession, name: str, options: Mapping[str, Any
         unknown = table_options.find_unknown_options(others, table_options.CONNECTOR_READ_OPTIONS.get(provider, ""))
         advice = "Storage settings belong in the Spark configuration."
         others = table_options.drop_unknown_table_options(others, unknown, f"The catalog table {name}", advice)
-        if revision is None:
-            rows = spark.read.options(**others).table(name)
-        else:  # Spark 3.5 ignores the options for time travel on a catalog table
+        if revision is not None:
             table_options.reject_options(others, f"The catalog table {name}, with {revision},")
-            option, value = _to_spark_time_travel(revision)
-            clause = "TIMESTAMP" if option == "timestampAsOf" else "VERSION"
-            literal = value.replace("\\", "\\\\").replace("'", "\\'")
-            rows = spark.sql(f"SELECT * FROM {name} {clause} AS OF '{literal}'")
+            others = dict([_to_spark_time_travel(revision)])
+        rows = spark.read.options(**others).table(name)
         _ = rows.schema  # Spark Connect analyzes lazily
     except SPARK_ERRORS as e:
         raise convert_catalog_error(f"Cannot read the table {name}", e) from None

@@ -15,8 +15,7 @@ from sparkdl.data.tables.scans import LakeFile, Scan, TableSource, split_by_size
 from sparkdl.data.tables.session_settings import resolve_for_deltalake
 from sparkdl.errors import ConfigError, DataError, require_package
 
-MIN_VERSION = (1, 6, 6)
-MIN_VERSION_FOR_DELETION_VECTORS = (1, 7)  # earlier versions omit them from the file list, so deletes go unnoticed
+MIN_VERSION = (1, 7)  # earlier versions omit deletion vectors from the file list, so deletes go unnoticed
 READER_FEATURES = {"deletionVectors", "columnMapping", "timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"}
 PARTITIONS_PER_SCAN = 64  # bounds the depth of the predicate
 
@@ -25,22 +24,15 @@ def import_deltalake() -> Any:
     """Import deltalake, raising ConfigError if it is missing or too old."""
     with require_package("deltalake", "Using a Delta table without its Spark connector", ConfigError):
         import deltalake
-    if _parse_package_version(deltalake) < MIN_VERSION:
+    if tuple(map(int, re.findall(r"\d+", deltalake.__version__)[:2])) < MIN_VERSION:
         fix = "Run pip install --upgrade deltalake on the driver and the executors."
-        raise ConfigError(f"Delta tables require deltalake 1.6.6 or newer; got {deltalake.__version__}. {fix}")
+        raise ConfigError(f"Delta tables require deltalake 1.7 or newer; got {deltalake.__version__}. {fix}")
     return deltalake
 
 
-def _parse_package_version(module: Any) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", module.__version__)[:3]))
-
-
 def find_unreadable_features(table: Any) -> set[str]:
-    """Return the reader features of a `DeltaTable` that the installed deltalake would not read correctly."""
-    features = {*(table.protocol().reader_features or ())}
-    if _parse_package_version(import_deltalake()) < MIN_VERSION_FOR_DELETION_VECTORS:
-        return features - (READER_FEATURES - {"deletionVectors"})
-    return features - READER_FEATURES
+    """Return the reader features of a `DeltaTable` that deltalake would not read correctly."""
+    return {*(table.protocol().reader_features or ())} - READER_FEATURES
 
 
 class DeltaReader:
@@ -67,10 +59,7 @@ class DeltaReader:
         table = import_deltalake().DeltaTable(url, None if version is None else int(version), settings)
         if revision is not None and version is None:
             _load_revision(table, source, revision)
-        unsupported = find_unreadable_features(table)
-        if "deletionVectors" in unsupported:
-            raise DataError(f"{source} uses deletion vectors. Upgrade to deltalake 1.7, which requires Python 3.11.")
-        if unsupported:
+        if unsupported := find_unreadable_features(table):
             raise DataError(
                 f"{source} uses unsupported Delta features: {', '.join(sorted(unsupported))}. Install Delta's Spark "
                 "connector. For retraining, also set lake.table instead of lake.path and lake.format."

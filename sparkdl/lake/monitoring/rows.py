@@ -22,7 +22,6 @@ from pyspark.sql.types import (
     UserDefinedType,
 )
 
-from sparkdl._base.versions import try_cast
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.errors import DataError
@@ -111,7 +110,7 @@ def parse_numbers(rows: DataFrame, columns: Collection[str]) -> DataFrame:
     for name, kind in rows.dtypes:
         if name in columns and kind == "string":
             text = F.lower(F.trim(quote_column(name)))
-            number = F.when(text == "true", 1.0).when(text == "false", 0.0).otherwise(try_cast(text, "double"))
+            number = F.when(text == "true", 1.0).when(text == "false", 0.0).otherwise(text.try_cast("double"))
             rows = rows.withColumn(name, number)
     return rows
 
@@ -143,7 +142,7 @@ def join_labels(
     is_ambiguous = F.coalesce(F.col(AMBIGUOUS), F.lit(False))
     added = {}
     for name, field in zip(columns, found.schema[FOUND].dataType, strict=True):  # type: ignore[call-overload]
-        own = try_cast(quote_column(LABEL + name), field.dataType) if has_own_labels else None
+        own = quote_column(LABEL + name).try_cast(field.dataType) if has_own_labels else None
         added[LABEL + name] = F.when(~is_ambiguous, F.col(FOUND).getField(field.name)).otherwise(own)
     return joined.withColumns(added).withColumn(AMBIGUOUS, is_ambiguous & F.lit(not has_own_labels))
 
@@ -154,7 +153,7 @@ def join_hits(rows: DataFrame, later: DataFrame, keys: Sequence[str], item: str,
     listed = quote_column(lists).getField("item")
     kind = rows.select(listed[0]).schema[0].dataType  # pandas stores integers among NaN as floats
     events = later.where(quote_column(item).isNotNull())
-    chosen = events.groupBy(*names).agg(F.collect_set(try_cast(quote_column(item), kind)).alias(ITEMS))
+    chosen = events.groupBy(*names).agg(F.collect_set(quote_column(item).try_cast(kind)).alias(ITEMS))
     return _join_by_key(rows, chosen, keys).withColumn(LABEL + item, F.arrays_overlap(listed, ITEMS).cast("double"))
 
 
@@ -179,7 +178,7 @@ def find_lake_days(
     gathered = candidates.groupBy(*names).agg(F.collect_list(F.struct(FOUND, DAY, DISTANCE)).alias(ITEMS))
 
     def rank(candidate: Column) -> Column:
-        own = (try_cast(quote_column(f.name), f.dataType) for f in plain)
+        own = (quote_column(f.name).try_cast(f.dataType) for f in plain)
         equal = sum((each.eqNullSafe(candidate[FOUND][f"v{i}"]).cast("int") for i, each in enumerate(own)), F.lit(0))
         is_possible = (2 * equal >= len(plain)) | (candidate[DAY] == F.col(PARTITION))
         return F.when(is_possible, F.struct(equal.alias("equal"), -candidate[DISTANCE], candidate[DAY].alias(DAY)))
@@ -215,7 +214,7 @@ def _join_by_key(rows: DataFrame, found: DataFrame, keys: Sequence[str]) -> Data
         own = quote_column(name)
         if isinstance(kind, IntegralType) and not isinstance(rows.schema[name].dataType, NumericType | BooleanType):
             own = F.regexp_replace(own.cast("string"), r"\.0$", "")
-        condition &= try_cast(own, kind) == F.col(f"{KEY}{i}")
+        condition &= own.try_cast(kind) == F.col(f"{KEY}{i}")
     return rows.join(found, condition, "left")
 
 

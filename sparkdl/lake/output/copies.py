@@ -11,7 +11,6 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._base.versions import try_cast
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, map_copied_columns
 from sparkdl.data.io.hive_partitions import parse_partitions
@@ -244,7 +243,7 @@ def _is_convertible(own: T.DataType, wanted: T.DataType) -> bool:
 def _convert(own: T.StructField, wanted: T.DataType) -> Column:
     """Convert a column, with null for the values that do not fit."""
     return (
-        try_cast(quote_column(own.name), wanted) if _is_convertible(own.dataType, wanted) else F.lit(None).cast(wanted)
+        quote_column(own.name).try_cast(wanted) if _is_convertible(own.dataType, wanted) else F.lit(None).cast(wanted)
     )
 
 
@@ -254,7 +253,7 @@ def _is_changed(own: T.StructField, wanted: T.DataType) -> Column:
     is_present = ~column.isin(*MISSING_MARKERS) if isinstance(own.dataType, T.StringType) else column.isNotNull()
     if not _is_convertible(own.dataType, wanted):
         return is_present
-    return is_present & ~try_cast(_convert(own, wanted), own.dataType).eqNullSafe(column)
+    return is_present & ~_convert(own, wanted).try_cast(own.dataType).eqNullSafe(column)
 
 
 def _find_integer_folders(files: Sequence[str]) -> frozenset[str]:

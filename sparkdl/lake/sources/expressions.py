@@ -8,7 +8,6 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._base.versions import is_variant, try_cast
 from sparkdl.config.retraining import PartitionType
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.values import normalize_partition_value
@@ -24,10 +23,10 @@ def cast_partition_column(values: Column, current_type: T.DataType, partition_ty
     if partition_type == "timestamp" and isinstance(current_type, T.TimestampNTZType):
         return values  # the session's time zone may skip an hour that the data has
     if partition_type != "date" or isinstance(current_type, T.DateType):
-        return try_cast(values, SPARK_TYPES[partition_type])
+        return values.try_cast(SPARK_TYPES[partition_type])
     text = values.cast("string")
     compact = F.when(text.rlike(r"^\d{8}$"), F.regexp_replace(text, r"^(\d{4})(\d\d)(\d\d)$", "$1-$2-$3"))
-    return try_cast(F.coalesce(compact, text), "date")
+    return F.coalesce(compact, text).try_cast("date")
 
 
 def to_partition_literal(value: str, kind: PartitionType) -> Column:
@@ -74,7 +73,7 @@ def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
 
 
 def _is_hashable(data_type: T.DataType) -> bool:
-    return "map<" not in data_type.simpleString() and not is_variant(data_type)
+    return "map<" not in data_type.simpleString() and not isinstance(data_type, T.VariantType)
 
 
 def separate_copies(hashes: Column) -> Column:

@@ -15,7 +15,6 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl._base.versions import try_cast
 from sparkdl.data import Events, Image, Number, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
@@ -368,7 +367,7 @@ def select_checked_values(df: DataFrame, kinds: ColumnNamesByType, missing: Iter
         return F.when(~text.isin(empty), text) if name in texts else quote_column(name)
 
     return [
-        *(try_cast(trim_and_nullify_missing(name), "double") for name in kinds.numbers),
+        *(trim_and_nullify_missing(name).try_cast("double") for name in kinds.numbers),
         *(trim_and_nullify_missing(name).cast("string") for name in kinds.categories),
         *(trim_and_nullify_missing(name).isNull() for name in kinds.others),
     ]

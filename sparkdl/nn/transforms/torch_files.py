@@ -26,8 +26,6 @@ def read_state_dict(data: bytes) -> dict[str, Array]:
         import torch
     except ImportError as e:
         raise MissingDependencyError(f"Reading .pt and .pth files requires torch ({e}). Run pip install torch") from e
-    if torch.__version__ < "2.6":  # in earlier releases, a file can run code despite weights_only
-        raise InvalidValueError(f"reading it safely requires PyTorch 2.6; got {torch.__version__}. Upgrade PyTorch.")
     try:
         state = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as e:

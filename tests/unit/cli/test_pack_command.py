@@ -13,7 +13,7 @@ import pyspark
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl._base.versions import list_spark_requirements
+from sparkdl._base.versions import check_cluster_versions
 from sparkdl.cli._packing import requirements
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.errors import ConfigError
@@ -36,7 +36,7 @@ def _offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--output folder.tgz --overwrite", "is a folder"),
         ("--output env.zip", "env.zip"),
         ("--output hdfs:///env.tar.gz", "local path"),
-        ("--overwrite --spark 3.4.1", "3.4.1"),
+        ("--overwrite --spark 4.0.1", "4.0.1"),
         ("--overwrite --spark latest", "'latest'"),
         ("--overwrite --python missing-python", "missing-python"),
         ("--overwrite --python true", "Python interpreter"),
@@ -68,15 +68,13 @@ def test_sigterm_leaves_no_temporary_files(tmp_path: Path) -> None:
 def test_the_spark_version_is_that_of_spark_submit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SPARK_HOME", str(Path(pyspark.__file__).parent))
     assert requirements.choose_spark_version(None) == pyspark.__version__
-    assert requirements.choose_spark_version("3.5.1.7.3.1.0-197") == "3.5.1"
+    assert requirements.choose_spark_version("4.1.1.7.3.1.0-197") == "4.1.1"
 
 
-def test_each_spark_version_gets_what_it_runs_with() -> None:
-    assert "numpy<2" in list_spark_requirements("3.5.5", (3, 10))
-    assert list_spark_requirements("4.0", (3, 10)) == []
-    for spark, python in (("3.5", (3, 13)), ("4.3.0", (3, 10)), ("4.0", (3, 9))):
-        with pytest.raises(ConfigError, match="--python"):
-            list_spark_requirements(spark, python)
+def test_an_old_python_is_refused() -> None:
+    check_cluster_versions("4.1", (3, 14))
+    with pytest.raises(ConfigError, match=r"3\.13.*--python"):
+        check_cluster_versions("4.3.0", (3, 13))
 
 
 def test_installed_metadata_and_a_checkout_give_the_same_requirements(tmp_path: Path, monkeypatch) -> None:
@@ -86,7 +84,7 @@ def test_installed_metadata_and_a_checkout_give_the_same_requirements(tmp_path: 
     from_checkout = list_names()
     monkeypatch.setattr(requirements, "PACKAGE", tmp_path)
     assert list_names() == from_checkout
-    assert {"numba", "obstore", "tomli"} <= from_checkout
+    assert {"numba", "obstore"} <= from_checkout
     assert from_checkout.isdisjoint({"pyspark", "matplotlib"})
     assert not any("extra" in line for line in requirements.list_requirements(["cloud"]))
 
@@ -102,7 +100,7 @@ def test_a_package_that_depends_on_spark_is_packed_without_it(tmp_path: Path) ->
     build = "from setuptools import build_meta; build_meta.build_wheel('..')"
     subprocess.run([sys.executable, "-c", build], cwd="project", check=True, capture_output=True)
     packed = Environment(tmp_path / "build", inspect_interpreter(sys.executable))
-    packed.install([], [str(next(tmp_path.glob("*.whl")))], "4.0.1")
+    packed.install([], [str(next(tmp_path.glob("*.whl")))], "4.1.1")
     packed.write_archive(tmp_path / "env.tar.gz")
     with tarfile.open("env.tar.gz") as archive:
         names = archive.getnames()

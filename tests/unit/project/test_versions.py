@@ -1,4 +1,4 @@
-"""The version check at import, the shims for older Python and Spark, and optional imports."""
+"""The version check at import, conversions from Arrow, and optional imports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tomllib
 from dataclasses import fields
-from datetime import UTC, date, datetime
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pyarrow as pa
@@ -31,7 +31,7 @@ def run_python(code: str, **environment: str) -> str:
     return subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=300).stderr
 
 
-@pytest.mark.parametrize(("version", "supported"), [("3.4", False), ("3.5", True), ("4.9", True), ("5.0", False)])
+@pytest.mark.parametrize(("version", "supported"), [("4.0", False), ("4.1", True), ("4.9", True), ("5.0", False)])
 @pytest.mark.quick_sample
 def test_spark_version_is_checked_without_importing_spark(tmp_path: Path, version: str, supported: bool) -> None:
     (tmp_path / "pyspark").mkdir()
@@ -41,7 +41,7 @@ def test_spark_version_is_checked_without_importing_spark(tmp_path: Path, versio
     if supported:
         assert stderr == ""
     else:
-        assert re.search(rf"requires PySpark >=3\.5,<5\.0, but .* has PySpark {version}\.", stderr)
+        assert re.search(rf"requires PySpark >=4\.1,<5\.0, but .* has PySpark {version}\.", stderr)
 
 
 def test_spark_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,12 +143,4 @@ def test_arrow_table_round_trips_through_spark(spark: SparkSession) -> None:
         }
     )
     for rows in (table, table.slice(0, 0)):
-        assert versions.to_arrow(versions.create_dataframe(spark, rows)).to_pydict() == rows.to_pydict()
-
-
-@pytest.mark.versions
-@pytest.mark.long
-def test_try_cast_gives_null_for_invalid_and_overflowing_values(spark: SparkSession) -> None:
-    df = spark.sql("SELECT * FROM VALUES ('2024-02-29', 7L), ('soon', 4294967297L) AS t(day, n)")
-    rows = df.select(versions.try_cast(df.day, "date"), versions.try_cast(df.n + 1, "int")).collect()
-    assert list(map(tuple, rows)) == [(date(2024, 2, 29), 8), (None, None)]
+        assert versions.create_dataframe(spark, rows).toArrow().to_pydict() == rows.to_pydict()

@@ -56,9 +56,7 @@ class CallbackDeadlockWatcher:
                     since = time.monotonic()
                 elif time.monotonic() - since >= self._wait_s:
                     inform(log, "cancelling a callback's Spark job %s", BLOCKED)
-                    scala = self._context._jsc.sc()
-                    for job in scala.statusTracker().getJobIdsForTag(self._tag):
-                        scala.cancelJob(job, BLOCKED)  # cancelJobsWithTag takes no reason in Spark 3.5
+                    self._context._jsc.sc().cancelJobsWithTag(self._tag, BLOCKED)
                     since = None
 
     def _is_deadlocked(self) -> bool:

@@ -22,7 +22,6 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl._base.logs import inform
 from sparkdl._base.spark_settings import read_setting
-from sparkdl._base.versions import check_connect_supported
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
 from sparkdl.backends.spark.allocation import estimate_task_capacity, read_resource_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
@@ -40,7 +39,6 @@ from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
 from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import ShardHandle
-from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.handles import ShardLocationDataFrame, shard_handles_from_arrow
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.data.spark.parallelism import read_default_parallelism
@@ -72,7 +70,6 @@ class ConnectBackend(BaseSparkBackend):
     """Runs training jobs through Spark Connect, over a checkpointed DataFrame with one row per data shard."""
 
     def __init__(self, spark: SparkSession) -> None:
-        check_connect_supported()
         super().__init__(spark)
         self._enclosed: list[ConnectBroadcastValue[Any]] = []
         self._uploaded_bytes = 0  # the server keeps artifacts until the session ends
@@ -112,7 +109,7 @@ class ConnectBackend(BaseSparkBackend):
         values = shards.kept.frame.mapInArrow(partial(_compute_shard_results, fn, fan_in), VALUES)
         while count > fan_in:
             count = math.ceil(count / fan_in)
-            values = repartition_by_id(values, count, "node").mapInArrow(partial(_sum_tree_node, plus, fan_in), VALUES)
+            values = values.repartitionById(count, "node").mapInArrow(partial(_sum_tree_node, plus, fan_in), VALUES)
         sums: list[T] = [value for _, value in unpickle_from_arrow_batches(values.toArrow().to_batches())]
         return functools.reduce(plus, sums)
 
