@@ -30,6 +30,8 @@ if [ ! -f "$folder/installed" ]; then
   touch "$folder/installed"
 fi
 
+JAVA_HOME=$(bash scripts/find_old_java.sh)
+export JAVA_HOME
 # This PySpark leaves sockets to the garbage collector.
 PYTHONPATH=$folder/python .venv/bin/python -m pytest -n 2 --dist loadfile -o testpaths=tests/connectors \
   -W ignore::pytest.PytestUnraisableExceptionWarning "$@"

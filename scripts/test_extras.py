@@ -87,7 +87,6 @@ def install(name: str, python: str, requirements: dict[str, list[str]]) -> None:
     pip = ("-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "--prefer-binary")
     if name == CORE:
         run(name, *pip, "--upgrade", "pip")
-        run(name, "-m", "pip", "uninstall", "--yes", "setuptools")  # environments of later Pythons lack it
     run(name, *pip, *wanted)
     stamp.write_text(description)
 

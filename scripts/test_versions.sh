@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Run the tests marked `versions` in two environments, side by side:
-#   oldest  Python 3.10, with Spark 3.5 and the other pins of scripts/oldest-constraints.txt
-#   newest  the newest Python that Spark supports, with the newest releases of the packages in LATEST
+#   oldest  Python 3.14, with Spark 4.1 on an older Java, and the other pins of scripts/oldest-constraints.txt
+#   newest  Python 3.15, with the newest releases of the packages in LATEST, and without ONNX Runtime, which has no build
 # Then `extras` runs scripts/test_extras.py, which checks the core and each extra alone at their lower bounds.
 # ENVIRONMENTS=oldest selects one of the three, and EXTRAS="faiss mlflow" some extras. OLDEST_PYTHON and NEWEST_PYTHON
 # override the versions. Arguments go to pytest.
@@ -24,13 +24,16 @@ find_python() { # VERSION: print an interpreter from the PATH or pyenv, or else 
 }
 
 run_environment() { # NAME [PYTEST ARGUMENT...]
-  local name=$1 version constraints python
+  local name=$1 version constraints python onnxruntime=''
   shift
   if [ "$name" = oldest ]; then
-    version=${OLDEST_PYTHON:-3.10}
+    version=${OLDEST_PYTHON:-3.14}
     constraints=$(cat scripts/oldest-constraints.txt)
+    onnxruntime=onnxruntime
+    JAVA_HOME=$(bash scripts/find_old_java.sh)
+    export JAVA_HOME
   else
-    version=${NEWEST_PYTHON:-3.14}
+    version=${NEWEST_PYTHON:-3.15}
     constraints=$(grep -vE "^(${LATEST// /|}|llvmlite|py4j)==" constraints.txt)
   fi
   local venv=$PWD/.venv-$name-$version
@@ -42,17 +45,15 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
   # shellcheck disable=SC2086
   DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile --upgrade \
     --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e '.[delta,iceberg,image,onnx,plot]' \
-    $LATEST duckdb polars obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest \
+    $LATEST duckdb polars obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' $onnxruntime pytest \
     pytest-timeout scipy
   "$venv/bin/python" scripts/compile_pyspark_zip.py
   { "$venv/bin/python" -V; "$venv/bin/python" -m pip freeze | grep -E "^(${LATEST// /|})=="; } | xargs
-  # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
-  # New PySpark warns of pandas 3, even where it only passes Arrow batches, and uses a keyword that it deprecates.
+  # Old PySpark leaves sockets to the garbage collector.
   # shellcheck disable=SC2046
   PATH=$venv/bin:$PATH PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest -q -m versions -o cache_dir="$venv/pytest" \
-    -W ignore::pytest.PytestUnraisableExceptionWarning -W 'ignore:distutils Version' -W 'ignore:The distutils' \
-    -W ignore:is_datetime64tz_dtype -W ignore:is_categorical_dtype -W 'ignore:PySpark does not yet fully support pandas' \
-    -W 'ignore:The copy keyword is deprecated' $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
+    -W ignore::pytest.PytestUnraisableExceptionWarning \
+    $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
 }
 
 environments=${ENVIRONMENTS:-oldest newest extras}
@@ -65,6 +66,7 @@ status=0
 for pid in $pids; do wait "$pid" || status=1; done
 if [[ $environments == *extras* ]]; then
   # shellcheck disable=SC2086
-  PYTHONPATH=$PWD "${PYTHON:-python3}" scripts/test_extras.py "$(find_python "${OLDEST_PYTHON:-3.10}")" ${EXTRAS:-} || status=1
+  JAVA_HOME=$(bash scripts/find_old_java.sh) PYTHONPATH=$PWD "${PYTHON:-python3}" scripts/test_extras.py \
+    "$(find_python "${OLDEST_PYTHON:-3.14}")" ${EXTRAS:-} || status=1
 fi
 exit $status

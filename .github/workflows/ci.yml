@@ -19,7 +19,7 @@ jobs:
   tests:
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --shm-size=2g --privileged # the cluster tests create network and mount namespaces
     timeout-minutes: 150
     steps:
@@ -29,7 +29,14 @@ jobs:
       - run: git config --global --add safe.directory "$PWD" # the checkout belongs to another user than the container's
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

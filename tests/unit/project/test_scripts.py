@@ -48,14 +48,14 @@ def java(folder: Path, version: str) -> None:
 ENSURE_JAVA = ROOT / "scripts" / "ensure_java.sh"
 
 
-@pytest.mark.parametrize("version", ["17.0.15", "21", "25-ea"])
+@pytest.mark.parametrize("version", ["25.0.3", "26", "27-ea"])
 def test_supported_java_is_accepted_silently(machine: Path, version: str) -> None:
     java(machine, version)
     done = run(ENSURE_JAVA, machine)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-@pytest.mark.parametrize(("version", "named"), [("1.8.0_392", "Java 8"), ("11.0.2", "Java 11"), (None, "none")])
+@pytest.mark.parametrize(("version", "named"), [("1.8.0_392", "Java 8"), ("21.0.2", "Java 21"), (None, "none")])
 def test_non_root_user_is_told_which_java_to_install(machine: Path, version: str | None, named: str) -> None:
     if version is not None:
         java(machine, version)
@@ -65,11 +65,11 @@ def test_non_root_user_is_told_which_java_to_install(machine: Path, version: str
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
     assert f"found {named}" in done.stderr
-    assert "openjdk-17-jre-headless" in done.stderr
+    assert "openjdk-25-jre-headless" in done.stderr
 
 
 def test_java_home_takes_precedence_over_the_path(machine: Path, tmp_path: Path) -> None:
-    java(machine, "17.0.1")
+    java(machine, "25.0.1")
     java(tmp_path / "old" / "bin", "11.0.1")
     command(machine, "id", "echo 0")
     command(machine, "apt-get", "exit 0")
@@ -78,13 +78,12 @@ def test_java_home_takes_precedence_over_the_path(machine: Path, tmp_path: Path)
     assert f"JAVA_HOME={tmp_path}/old holds Java 11" in done.stderr
 
 
-@pytest.mark.parametrize("package", ["openjdk-17-jre-headless", "openjdk-21-jre-headless"])
-def test_root_installs_the_available_java_package(machine: Path, package: str) -> None:
+def test_root_installs_java(machine: Path) -> None:
     command(machine, "id", "echo 0")
-    java(machine / "aside", "17.0.1")
+    java(machine / "aside", "25.0.1")
     command(
         machine, "apt-get", f'echo "$*" >>{machine}/log; [ "$1" = update ] && exit 0\n'
-        f'[ "${{@: -1}}" = {package} ] && /bin/cp {machine}/aside/java {machine}/java',
+        f'[ "${{@: -1}}" = openjdk-25-jre-headless ] && /bin/cp {machine}/aside/java {machine}/java',
     )  # fmt: skip
     done = run(ENSURE_JAVA, machine)
     assert done.returncode == 0, done.stderr
@@ -96,7 +95,7 @@ def test_root_without_a_network_is_told_what_to_install(machine: Path) -> None:
     command(machine, "apt-get", "exit 100")
     done = run(ENSURE_JAVA, machine)
     assert done.returncode == 1
-    assert "install openjdk-17-jre-headless" in done.stderr
+    assert "install openjdk-25-jre-headless" in done.stderr
 
 
 @pytest.fixture
@@ -106,6 +105,7 @@ def project(tmp_path: Path) -> Path:
     (folder / "scripts").mkdir(parents=True)
     for name in ("make_env.sh", "install.sh"):
         shutil.copy(ROOT / "scripts" / name, folder / "scripts")
+    shutil.copy(ROOT / ".python-version", folder)
     (folder / "pyproject.toml").write_text("a")
     (folder / "constraints.txt").write_text("b")
     return folder
@@ -132,12 +132,12 @@ def test_missing_python_gives_a_one_line_error(machine: Path, project: Path) -> 
     done = run(project / "scripts/make_env.sh", machine)
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
-    assert "Python 3.11 or newer" in done.stderr
+    assert "Python 3.14 or newer" in done.stderr
     assert not (project / ".venv").exists()
 
 
 def test_environment_is_reinstalled_only_when_pins_change(machine: Path, project: Path) -> None:
-    python(machine, "python3.12")
+    python(machine, "python3.14")
     for change, expected in ((None, 1), (None, 1), ("constraints.txt", 2), ("pyproject.toml", 3), (None, 3)):
         if change is not None:
             (project / change).write_text(f"changed {change}")
@@ -147,7 +147,7 @@ def test_environment_is_reinstalled_only_when_pins_change(machine: Path, project
 
 
 def test_extras_are_added_on_request(machine: Path, project: Path) -> None:
-    python(machine, "python3.12")
+    python(machine, "python3.14")
     wanted = ["fast", "fast test", "", "test", "fast dev"]
     for extras in wanted:
         assert run(project / "scripts/make_env.sh", machine, *extras.split()).returncode == 0
@@ -159,14 +159,14 @@ def test_extras_are_added_on_request(machine: Path, project: Path) -> None:
 
 @pytest.mark.parametrize(("settings", "uv_code"), [("global.index-url='https://example.org'", 0), ("", 1)])
 def test_pip_installs_if_it_has_its_own_index_or_uv_fails(machine, project, settings, uv_code):
-    python(machine, "python3.12")
+    python(machine, "python3.14")
     command(machine, "uv", f"exit {uv_code}")
     assert run(project / "scripts/make_env.sh", machine, PIP_SETTINGS=settings).returncode == 0
     assert (machine.parent / "log").read_text().endswith("-c constraints.txt -e .\n")
 
 
 def test_failed_installation_is_reported_and_retried(machine: Path, project: Path) -> None:
-    python(machine, "python3.11", pip=1)
+    python(machine, "python3.14", pip=1)
     for _ in range(2):
         done = run(project / "scripts/make_env.sh", machine)
         assert done.returncode == 1
@@ -174,7 +174,7 @@ def test_failed_installation_is_reported_and_retried(machine: Path, project: Pat
 
 
 def test_incomplete_environment_is_recreated(machine: Path, project: Path) -> None:
-    python(machine, "python3.11")
+    python(machine, "python3.14")
     command(project / ".venv/bin", "python", "exit 127")
     (project / ".venv/.installed").write_text("old")
     done = run(project / "scripts/make_env.sh", machine)

@@ -63,7 +63,7 @@ def test_windows_is_rejected_before_any_posix_module_is_imported() -> None:
 
 def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    groups = [*project["optional-dependencies"].values(), project["dependencies"]]  # `connect` needs a later PySpark
+    groups = [*project["optional-dependencies"].values(), project["dependencies"]]
     requirements = [Requirement(text) for group in groups for text in group]
     bounds = {r.name: Version(s.version) for r in requirements for s in r.specifier if s.operator == ">="}
     pins = re.findall(r"^(\S+)==([\d.]*\d)", (ROOT / "scripts/oldest-constraints.txt").read_text(), re.M)
