@@ -12,6 +12,7 @@ from sparkdl._base import versions
 from sparkdl._base.lazy import export_lazily
 
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
+versions.ignore_pandas_warning()
 
 __version__ = "0.10.0"
 

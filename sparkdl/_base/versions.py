@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import warnings
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -45,6 +46,13 @@ def check_supported_versions() -> None:
             f"sparkdl requires PySpark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}, "
             f"but {interpreter} has PySpark {_format_version(spark)}. Install a supported version."
         )
+
+
+def ignore_pandas_warning() -> None:
+    """Hide PySpark's warning about pandas 3 where Arrow functions and Spark Connect cause it. Other filters win."""
+    text = "PySpark does not yet fully support pandas >= 3.0.0"
+    modules = r"pyspark\.sql\.(pandas\.functions|connect\.utils)"
+    warnings.filterwarnings("ignore", text, FutureWarning, modules, append=True)
 
 
 def spark_version() -> tuple[int, int] | None:

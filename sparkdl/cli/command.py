@@ -10,7 +10,6 @@ import signal
 import sys
 import threading
 import traceback
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -180,8 +179,6 @@ def start_session(name: str, master: str | None = None, *, _settings: Mapping[st
     from sparkdl.spark.session import use_driver_python
     from sparkdl.spark.waits import watch_jobs
 
-    # PySpark gives this warning for Arrow functions too, which do not use pandas.
-    warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas", FutureWarning)
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
     settings = {"spark.app.name": name, **(_settings or {})} | ({} if master is None else {"spark.master": master})
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
