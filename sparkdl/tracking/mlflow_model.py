@@ -34,8 +34,7 @@ log = logging.getLogger(__name__)
 FORMAT_VERSION = 1
 MANIFEST = "mlflow.json"  # stored next to model.json, with the format version and the modules of custom classes
 SCORING_REQUIREMENTS = (
-    "filelock", "numba", "numpy", "pandas", "pyarrow", "safetensors", "threadpoolctl", "tqdm", "typing-extensions",
-    "tzdata",
+    "filelock", "numba", "numpy", "pandas", "pyarrow", "safetensors", "threadpoolctl", "tqdm", "tzdata",
 )  # fmt: skip
 UNITY_CATALOG = "databricks-uc"
 IMAGE_PATHS = "image_paths"  # the key of `model_config` that lets requests name files
