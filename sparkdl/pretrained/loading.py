@@ -23,6 +23,7 @@ from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
 from sparkdl.pretrained import _sentence_config, heads, timm
+from sparkdl.pretrained._advice import advise
 from sparkdl.pretrained._chat_config import read_chat_files
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
@@ -110,11 +111,11 @@ def load_from_source(
         return _load_encoder(source, max_length, image_size, prompt, head)
 
 
-def read_model_config(name: str, revision: str = "") -> dict[str, Any]:
-    """Return a model's config.json. Raise ConfigError if the model is not found or its architecture is unsupported."""
+def read_model_config(name: str, revision: str = "", *, call: str = "fit") -> dict[str, Any]:
+    """Return a model's config.json. Raise ConfigError, with advice for `call`, if it is not found or unsupported."""
     source = ModelSource(name, revision or None)
     with _explain_failure(source):
-        return dict(_read_config(source, None)[CONFIG])
+        return dict(_read_config(source, None, call=call)[CONFIG])
 
 
 def read_architecture(name: str, revision: str = "") -> Architecture:
@@ -139,7 +140,7 @@ def _explain_failure(source: ModelSource) -> Iterator[None]:
         raise
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, OSError) as e:
         problem = f"its configuration has no {e}" if isinstance(e, KeyError) else str(e).rstrip(".")
-        raise ConfigError(f"Cannot use the encoder {source.name!r}: {problem}.{source._describe_offline_gaps()}") from e
+        raise ConfigError(f"Cannot use the model {source.name!r}: {problem}.{source._describe_offline_gaps()}") from e
 
 
 def _load_encoder(
@@ -244,7 +245,7 @@ def _normalize_tensor_name(name: str, family: Architecture) -> str:
     return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
 
 
-def _read_config(source: ModelSource, image_size: int | None, head: str = "") -> dict[str, Any]:
+def _read_config(source: ModelSource, image_size: int | None, head: str = "", call: str = "") -> dict[str, Any]:
     """Read config.json, check that the architecture is supported, and return the configurations by file name."""
     adapted = describe_adapted_model(source._adapter)
     if (config := source.read_json(CONFIG)) is None:
@@ -256,7 +257,10 @@ def _read_config(source: ModelSource, image_size: int | None, head: str = "") ->
     encoder = FAMILIES.get(f"{config.get('model_type')}{ENCODER_SUFFIX}")
     if encoder and head != ANSWERS and not adapted and _sentence_config.has_pooling(source):
         config["architectures"] = [encoder.model_class]
-    check_config(config)
+    try:
+        check_config(config)
+    except ValueError as e:
+        raise InvalidValueError(f"{str(e).rstrip('.')}. {advise(config, call)}") from e
     return {CONFIG: config} | ({ADAPTER_CONFIG: source._adapter} if source._adapter else {})
 
 

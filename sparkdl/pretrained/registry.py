@@ -12,7 +12,7 @@ from functools import partial
 from sparkdl import nn
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.transformer_options import TransformerOptions
-from sparkdl.pretrained import families, timm
+from sparkdl.pretrained import families
 from sparkdl.pretrained.architectures import Architecture, Config, Network, require_supported_options
 from sparkdl.pretrained.families.llama import OUTPUTS
 
@@ -21,11 +21,6 @@ ARITHMETIC = re.compile(  # in the name of a key, which then probably changes th
     "rope|rotary|alibi|relative|softcap|scal|multiplier|expert|moe_|window|layer_types|bias|norm|causal|bidirectional"
     "|parallel|quantiz|conv_|clip_qkv|sink|_act$|_activation$|^activation_|embedding_size|head_(size|dim)"
 )
-IMPORTER = (
-    "Most classifiers and encoders also work with the PyTorch importer: load the model with transformers, and pass "
-    "that torch.nn.Module to sparkdl.fit"
-)
-GENERATOR = re.compile("CausalLM|LMHead|ConditionalGeneration")
 
 
 def _build_encoder(build_decoder: Callable[[Config], Network], config: Config) -> Network:
@@ -71,37 +66,23 @@ def get_family(config: Config) -> Architecture:
 
 
 def check_config(config: Config) -> None:
-    """Raise ValueError if config.json is unsupported. The message says if the PyTorch importer is an alternative."""
-    try:
-        _check_family(config)
-    except ValueError as e:
-        is_generator = GENERATOR.search(str(config.get("architectures")))
-        advice = "The PyTorch importer cannot generate text" if is_generator else IMPORTER
-        raise InvalidValueError(f"{str(e).rstrip('.')}. {advice}") from e
-
-
-def _check_family(config: Config) -> None:
+    """Raise ValueError if config.json is unsupported."""
     if config.get("model_type") not in ARCHITECTURES:
-        raise InvalidValueError(
-            f"the architecture {config.get('architecture') or config.get('model_type')!r} is not supported. Choose a "
-            f"model of type {', '.join(ARCHITECTURES)}, or timm's {', '.join(timm.RESNETS)}"
-        )
+        name = config.get("architecture") or config.get("model_type")
+        raise InvalidValueError(f"the architecture {name!r} is not supported")
     family = get_family(config)
     if config.get("auto_map") and not family.has_own_code:
-        raise InvalidValueError(
-            "the model needs its own Python code (auto_map), which is never run. Choose another model"
-        )
+        raise InvalidValueError("the model needs its own Python code (auto_map), which is never run")
     if family.modality == "chat":
         require_supported_options(config, use_bidirectional_attention=False)
         if others := [name for name in config.get("architectures") or () if not name.endswith("ForCausalLM")]:
             raise InvalidValueError(
-                f"a model of type {family.model_type} must generate text or embeddings; got a {others[0]}. Choose "
-                "another model"
+                f"a model of type {family.model_type} must generate text or embeddings; got a {others[0]}"
             )
     family.build(config)
     for key, value in config.items() if family.is_strict else ():
         if value and ARITHMETIC.search(key) and not re.fullmatch(family.settings, key):
             raise InvalidValueError(
                 f"{key}={value!r} in config.json is not supported for the type {config['model_type']}. If the setting "
-                "has no effect, remove it from a copy of the model. Otherwise choose another model"
+                "has no effect, remove it from a copy of the model"
             )

@@ -5,6 +5,7 @@ import shutil
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import sparkdl
@@ -72,13 +73,24 @@ def test_harmless_keys_and_those_that_a_release_ignored_change_nothing(model_typ
 
 
 @pytest.mark.parametrize(
-    ("architecture", "advice"),
-    [("AlbertModel", "torch.nn.Module to sparkdl.fit"), ("GPT2LMHeadModel", "cannot generate")],
+    ("architecture", "call", "advice"),
+    [
+        ("AlbertModel", "from_pretrained", "torch.nn.Module to sparkdl.from_pretrained"),
+        ("AlbertModel", "fit", "torch.nn.Module to sparkdl.fit"),
+        ("AlbertModel", "load", "supported-models)"),
+        ("GPT2LMHeadModel", "fit", "language-models.md#supported-models)"),
+        ("PegasusForConditionalGeneration", "from_pretrained", 'flan-t5-base"'),
+        ("Wav2Vec2ForCTC", "from_pretrained", 'whisper-base"'),
+    ],
 )
-def test_a_refusal_says_whether_the_importer_serves(architecture, advice, tmp_path):
+def test_a_refusal_is_short_and_its_advice_fits_the_call(architecture, call, advice, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "other", "architectures": [architecture]}))
-    with pytest.raises(ConfigError, match=f"'other' is not supported.*{advice}"):
-        sparkdl.from_pretrained(tmp_path)
+    calls = {"from_pretrained": sparkdl.from_pretrained, "load": sparkdl.pretrained.load}
+    calls["fit"] = lambda name: sparkdl.fit(pa.table({"text": ["a b", "c d"], "y": ["a", "b"]}), name, label="y")
+    with pytest.raises(ConfigError, match="'other' is not supported") as refusal:
+        calls[call](str(tmp_path))
+    assert str(refusal.value).endswith(f"{advice}.")
+    assert len(str(refusal.value).replace(str(tmp_path), "")) < 220
 
 
 def test_older_configurations_give_the_blocks_of_the_published_models():
