@@ -599,6 +599,32 @@ class TrainedModel:
         scorer = self.to_layers("embed").scorer
         return embeddings.embed(scorer, convert_frame(data, self.data.spec), column, output_types)
 
+    def chunk(self, data: Dataset, column: str, *, overlap: int = 0, max_length: int = 0, prefix: str = "") -> Any:
+        """Split long texts into windows that the model reads without truncation, with one row for each window.
+
+        A window ends after a sentence if it can, or else after a line or a word. The windows cover the whole text,
+        except for any that would hold only whitespace. A null text keeps one row with nulls.
+
+        Args:
+            data: A frame, a stream or a path. A model whose network is a pretrained model can split any text column.
+            column: The column of texts.
+            overlap: Maximum number of tokens that a window repeats. It starts at a sentence if it can.
+            max_length: Maximum number of tokens in a window, including special tokens and any prompt. The default
+                leaves room for a language model's answer, and gives half of the tokens to each text of a pair.
+            prefix: Start of the names of the new columns, for data that already has such columns.
+
+        Returns:
+            The other columns, followed by "chunk", "start" and "end", where `text[start:end] == chunk` in Python. It is
+                a Spark or pandas DataFrame if `data` is one, and otherwise a pyarrow Table. pandas repeats the index.
+
+        Raises:
+            ConfigError: If the model has no pretrained tokenizer, or an argument is out of range.
+            DataError: If the column is missing or holds no strings, or an output column already exists.
+        """
+        from sparkdl.api.inference.chunks import create_model_chunker
+
+        return create_model_chunker(self, column, overlap, max_length, prefix).chunk(data)
+
     def reconstruct(self, data: DataFrame | RDD[Any] | Features) -> Any:
         """Restore rows from their embeddings with an autoencoder. Missing values get an estimate.
 

@@ -19,6 +19,7 @@ from safetensors.numpy import save
 from sparkdl import nn
 from sparkdl._base.counting import RowCounter, add_rows, show_count
 from sparkdl._base.fields import check_choice
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.dispatch import use_numpy_if
@@ -72,6 +73,7 @@ BATCH_TEXTS = 4096  # tokenized together
 CHARS_PER_TOKEN = 4
 COUNTED_ROWS = 256  # most rows between two updates of the progress
 BATCH_PIXELS = 8 * 224 * 224
+CHUNKERS = LazyRegistry[Any]({"frames": "sparkdl.api.inference.chunks:create_chunker"})
 
 
 @dataclass(frozen=True, eq=False)
@@ -200,6 +202,25 @@ class Encoder:
         counter = RowCounter("embedding", operator.length_hint(column))
         with show_count(counter, uses_stderr=True), use_numpy_if(self._is_small_job(column)):
             return self._embed_values(value.as_py() if hasattr(value, "as_py") else value for value in column)
+
+    def chunk(self, data: Any, column: str, *, overlap: int = 0, max_length: int = 0, prefix: str = "") -> Any:
+        """Split long texts into windows that the encoder reads without truncation, as `TrainedModel.chunk` does.
+
+        Args:
+            data: A frame, a stream or a path.
+            column: The column of texts.
+            overlap: Maximum number of tokens that a window repeats.
+            max_length: Maximum number of tokens in a window, including special tokens and the prompt. 0 is the limit.
+            prefix: Start of the names of the new columns.
+
+        Returns:
+            One row for each window, with the other columns, "chunk", "start" and "end".
+
+        Raises:
+            ConfigError: If the encoder reads no texts, or an argument is out of range.
+            DataError: If the column is missing or holds no strings, or an output column already exists.
+        """
+        return CHUNKERS["frames"](self, column, overlap, max_length, prefix).chunk(data)
 
     def _is_small_job(self, values: Any) -> bool:
         """Return whether texts are too few to repay compiling. One text is a request, and a stream is read once."""

@@ -152,6 +152,22 @@ class Tokenizer(SharedDefinition):
             truncated.append(len(text) > max_chars or bool(encoding.overflowing))
         return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
 
+    def encode_whole(self, text: str, *, add_special_tokens: bool = True) -> Any:
+        """Return the `tokenizers.Encoding` of a text as it is, without the prompt and without truncation.
+
+        :meta private:
+        """
+        backend = _build_tokenizer(self.definition, 0, "right", self.split_special_tokens)
+        return backend.encode(text, add_special_tokens=add_special_tokens)
+
+    def count_tokens(self, text: str) -> int:
+        """Count the tokens of a text before truncation, including the prompt and the special tokens.
+
+        :meta private:
+        """
+        prompted = self.prompt + text
+        return len(self.encode_whole(prompted.lower() if self.lowercase else prompted))
+
     def split_words(self, value: str | Sequence[str | None]) -> TokenizedWords:
         """Tokenize a list of words, joined by spaces. Return the token IDs and each word's first token and offsets.
 
@@ -163,7 +179,7 @@ class Tokenizer(SharedDefinition):
             offsets = find_words(value)
             return self.split_words([value[start:end] for start, end in offsets])._replace(text=value, offsets=offsets)
         text = " ".join(word or "" for word in value)
-        encoding = _build_tokenizer(self.definition, 0, "right", self.split_special_tokens).encode(text)
+        encoding = self.encode_whole(text)
         inner = np.array(encoding.offsets[1:-1], np.intp).reshape(-1, 2)  # without the special tokens
         lengths = np.array([len(word or "") for word in value], np.intp)
         ends = np.cumsum(lengths + 1) - 1
@@ -178,7 +194,7 @@ class Tokenizer(SharedDefinition):
         """
         if not isinstance(value, str):
             return self.split_words(value)
-        encoding = _build_tokenizer(self.definition, 0, "right", self.split_special_tokens).encode(value)
+        encoding = self.encode_whole(value)
         inner = np.array(encoding.offsets[1:-1], np.intp).reshape(-1, 2)
         bounds = np.flatnonzero(np.diff(encoding.word_ids[1:-1], prepend=-1, append=-1))
         offsets = np.column_stack([inner[bounds[:-1], 0], inner[bounds[1:] - 1, 1]])
@@ -207,14 +223,15 @@ def find_words(text: str) -> Array:
 
     Each punctuation mark, emoji and letter of a script without spaces, such as Chinese, counts as one word.
     """
-    words = _build_word_splitter().pre_tokenize_str(text)
+    words = build_splitter(WORD).pre_tokenize_str(text)
     return np.array([offsets for _, offsets in words], np.intp).reshape(-1, 2)
 
 
 @functools.cache
-def _build_word_splitter() -> Any:
+def build_splitter(pattern: str) -> Any:
+    """Return a pre-tokenizer that finds the matches of a regular expression, which may use Unicode properties."""
     library = import_optional_module("tokenizers")
-    return library.pre_tokenizers.Split(library.Regex(WORD), "removed", invert=True)
+    return library.pre_tokenizers.Split(library.Regex(pattern), "removed", invert=True)
 
 
 def _parse_definition(definition: str) -> Any:

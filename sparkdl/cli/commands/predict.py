@@ -27,6 +27,7 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl.api.inference.embeddings import create_extractor
 from sparkdl.api.inference.named_outputs import name_label_columns
+from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
@@ -107,6 +108,10 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
         "--class-probabilities", action="store_true", help="add a column probability_CLASS for each class or tag"
     )
     parser.add_argument("--embeddings", action="store_true", help="write the column embedding instead of predictions")
+    parser.add_argument("--chunk", metavar="COLUMN", help="split this column's long texts, and score each window")
+    parser.add_argument("--overlap", type=int, default=0, metavar="N", help="tokens that a window may repeat")
+    parser.add_argument("--chunk-length", type=int, default=0, metavar="N", help="most tokens in a window")
+    parser.add_argument("--chunk-prefix", default="", metavar="TEXT", help="prefix of the columns chunk, start and end")
     parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
     parser.add_argument("--target", metavar="NAME", help="class, tag, label or quantile that --attributions explains")
     add_key_value_option(parser, "--baseline", "feature value of the row that --attributions compares with")
@@ -164,13 +169,20 @@ def _score_files(args: argparse.Namespace) -> str:
             f"Predictions cannot be written as {extension} files; got {args.out}. Choose a folder, or a path that ends "
             "in .csv, .parquet or .json."
         )
+    if not args.chunk and (args.overlap or args.chunk_length or args.chunk_prefix):
+        raise ConfigError("--overlap, --chunk-length and --chunk-prefix need the column to split. Add --chunk COLUMN.")
+    if args.chunk and replaces_input(args.data, args.out):
+        raise ConfigError(f"With --chunk, writing to {args.out} would replace the texts. Choose another output path.")
     output = _choose_output(args)
     on_spark = is_spark_requested(args.master) or has_url([args.model]) or needs_spark_to_write(output)
     if not on_spark:
         output.check_can_write()
         on_spark = needs_spark_to_read(args.data, args.format, args.option)
     spark = start_session("sparkdl predict", args.master) if on_spark else None
-    model = bind_to_files(open_model(args.model, args.features), args, spark)
+    model = open_model(args.model, args.features)
+    if args.chunk and len(model.data.spec.features) == 1:
+        model, _ = bind_columns(model, None, [args.chunk])
+    model = bind_to_files(model, args, spark)
     model = model.quantized() if args.int8 else model
     model = model.with_invalid_rows_allowed() if args.skip_invalid else model
     score = _score_histories if model.bound_task.reads_histories else _score_rows
@@ -181,6 +193,8 @@ def _score_files(args: argparse.Namespace) -> str:
 def _score_histories(
     args: argparse.Namespace, model: sparkdl.TrainedModel, output: PredictionOutputOptions, spark: SparkSession | None
 ) -> None:
+    if args.chunk:
+        raise ConfigError("--chunk needs a pretrained model that reads texts; got a model of histories. Remove it.")
     if replaces_input(args.data, args.out):
         raise ConfigError(f"Writing to {args.out} would replace the input. Choose another output path.")
     if spark is not None:
@@ -247,6 +261,10 @@ def _score_without_spark(
             output = keep_input(output, list(map_copied_columns(files.schema.names)), files.choices)
         elif output.single_file:
             require_other_file(output, args.data, (file.path for file in files._files))
+        if args.chunk:
+            from sparkdl.cli._chunks import chunk_files
+
+            files, output = chunk_files(args, model, files, output)
         scorer = _create_scorer(args, model, files.schema.names, is_table=False)
         return write_local_predictions(scorer, files, output, pins, job=_describe_job(args, scorer))
 
@@ -274,6 +292,10 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
         target = replace(copies.target, replaces_input=replaces_input(args.data, args.out), kept=output.keep)
         rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=target)
         pins.verify_input()
+        if args.chunk:
+            from sparkdl.cli._chunks import chunk_rows
+
+            rows, output = chunk_rows(args, model, rows, output)
         scorer = _create_scorer(args, model, rows.columns, is_table=is_table)
         if in_place and table is not None and table.format == "iceberg":
             rows = _drop_empty_output_columns(rows, scorer)

@@ -28,7 +28,7 @@ SOURCE = re.compile(
     re.S,
 )
 ICEBERG_SCAN = re.compile(r"BatchScan .*(IcebergScan\(|\(branch=)")
-ROW_WISE = re.compile(r"Project |Filter |Generate |Union\b|ColumnarToRow")
+ROW_WISE = re.compile(r"Project |Filter |Generate |Union\b|ColumnarToRow|ArrowEvalPython \[sparkdl_chunk\(")
 SHUFFLING = re.compile(r"Aggregate |Join (?!.*strategy=(broadcast|shuffle_replicate_nl))", re.S)
 CALL = re.compile(r"(\w+)\(")
 TRUNCATION = re.compile(r"\.\.\. \d+ more field")
@@ -42,7 +42,7 @@ DETERMINISTIC = re.compile(
     r"regexp_(replace|extract)|get_json_object|array(_contains|_join)?|map|(named_)?struct|element_at|size|slice|"
     r"(pos)?explode|year|month|day(ofmonth|ofweek|ofyear)?|hour|minute|second|date_?(add|sub|diff|format|trunc)|"
     r"gettimestamp|(to_)?unix_timestamp|from_unixtime|input_file_name|count|min|max|"
-    r"substr|len|char(acter)?_length|[lu]case|ceiling"
+    r"substr|len|char(acter)?_length|[lu]case|ceiling|inline|sparkdl_chunk"
 )
 # Functions of a row's position in its partition, and of a seed that the plan has fixed.
 POSITIONAL = re.compile(r"monotonically_increasing_id|spark_partition_id|randn?")

@@ -12,12 +12,16 @@ from pyspark.sql import types as T
 BatchFunction = Callable[[Iterator[tuple[pa.Array, ...]]], Iterator[pa.Array]]
 
 
-def create_udf(function: BatchFunction, return_type: T.DataType) -> Any:
-    """Create an iterator UDF, which may split the result for one input batch into several output batches."""
+def create_udf(function: BatchFunction, return_type: T.DataType, *, name: str = "predict") -> Any:
+    """Create an iterator UDF, which may split the result for one input batch into several output batches.
+
+    `name` identifies it in query plans.
+    """
 
     def predict(batches: Iterator[Any]) -> Iterator[pa.Array]:
         return function(map(_wrap_single_argument_in_tuple, batches))
 
+    predict.__name__ = name
     # Spark infers the kind of UDF from the annotations.
     predict.__annotations__ = {"batches": Iterator[pa.Array], "return": Iterator[pa.Array]}
     functions: Any = F

@@ -1,7 +1,8 @@
-"""Layers that arrange the tokens of a row for a `TextEncoder`: two texts as one sequence, or words in windows."""
+"""Layers that arrange the tokens of a row for a `TextEncoder`: pairs of texts as one sequence, or words in windows."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,11 +13,14 @@ from sparkdl._base.inputs import SparseVectorBatch, concatenate_padded
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params
+from sparkdl.nn.layers.dense import Dense
 
 TOKEN_TABLE = "tokens/E"
 MIN_LENGTH = 4  # the special tokens of a pair
+BLOCK_PAIRS = 1024  # encoded at once, which bounds the memory for any number of classes
 WINDOW_STRIDE = 0.75  # as a share of a window's tokens
 
 
@@ -80,6 +84,61 @@ class PairEncoder(TextReader):
         second = second[: room - len(first)]
         sign = -1 if getattr(self.body, "segments", False) else 1
         return np.concatenate([[start], first, [separator] * self.separators, sign * second, [sign * separator]])
+
+
+@dataclass(frozen=True)
+class HypothesisScorer(TextReader):
+    """Joins a tokenized text with each of K fixed hypotheses, and scores the pairs. Only the text is truncated.
+
+    Shapes: input (N, L), with the padded token IDs and special tokens; output (N, K).
+
+    Args:
+        body: The `TextEncoder`. A dense layer maps its output to the score.
+        length: Largest token count of a pair.
+        hypotheses: For each output, the token IDs that replace the text's last special token, starting with the
+            separators. They are negated where they have the second token type.
+        keeps_end: Whether a long text loses its start instead of its end.
+    """
+
+    hypotheses: tuple[tuple[int, ...], ...]
+    keeps_end: bool = False
+
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
+        yield NamedSublayer("body", self.body, (self.length,))
+        yield NamedSublayer("score", Dense(1), self.body.out_shape((self.length,)))
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return (len(self.hypotheses),)
+
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+        return {}  # the input lacks the tokens of the hypotheses
+
+    def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
+        pair = self.body.estimate_cost((self.length,))
+        others = len(self.hypotheses) - 1
+        return Cost(work=others * pair.work, madds=others * pair.madds)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        pairs = (self._join(text[text != 0], hypothesis) for text in x for hypothesis in self.hypotheses)
+        scores = [np.empty((0, 1), p["score"]["b"].dtype)]
+        inner = outer = None
+        size = max(BLOCK_PAIRS, len(x) * len(self.hypotheses) * ctx.keep)  # a backward pass needs a single block
+        for block in itertools.batched(pairs, size, strict=False):
+            h, inner = run_forward(self.body, p["body"], concatenate_padded(block), ctx.for_sublayer("body"))
+            y, outer = run_forward(Dense(1), p["score"], h, ctx.for_sublayer("score"))
+            scores.append(y)
+        return np.concatenate(scores).reshape(len(x), len(self.hypotheses)), (x.shape, inner, outer)
+
+    def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        shape, inner, outer = cache
+        dh = run_backward(Dense(1), p["score"], outer, dy.reshape(-1, 1), g["score"], ctx.for_sublayer("score"))
+        run_backward(self.body, p["body"], inner, dh, g["body"], ctx.for_sublayer("body", False))
+        return np.zeros(shape, dy.dtype)
+
+    def _join(self, text: Array, hypothesis: Sequence[int]) -> Array:
+        room = self.length - 1 - len(hypothesis)
+        kept = text[1:-1][-room:] if self.keeps_end else text[1:-1][:room]
+        return np.concatenate([text[:1], kept, hypothesis]).astype(np.int64)[None]
 
 
 @dataclass(frozen=True)
