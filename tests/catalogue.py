@@ -380,6 +380,7 @@ _BLOCK_OPTIONS = {
 _EXTRA_NORMS = {"pre_norm": True, "embedding_norm": True, "output_norms": True, "head_norms": True, "norm": "rms"}
 _EXTRA_NORMS |= {"bias": False, "qkv_bias": True, "has_outliers": True}
 _SEGMENT_ENCODER = replace(_TOKEN_ENCODER, pooling="cls", token_types=2, segments=True)
+_HYPOTHESES = nn.HypothesisScorer(_SEGMENT_ENCODER, 6, ((2, -3, -2), (2, -1, -4, -2)))
 _OPERATORS = nn.OperatorGraph(
     [Argument("x", (3,))],
     [Argument("y", (3,))],
@@ -618,6 +619,8 @@ LAYERS = [
     LayerCase("layer_norm-scale", nn.LayerNorm(bias=False), (5,)),
     LayerCase("pair_encoder", nn.PairEncoder(_SEGMENT_ENCODER, 6), (10,), _pairs, discrete=True),
     LayerCase("pair_encoder-separators", nn.PairEncoder(_TOKEN_ENCODER, 6, 2), (10,), _pairs, discrete=True),
+    LayerCase("hypothesis_scorer", _HYPOTHESES, (5,), _indices, discrete=True),
+    LayerCase("hypothesis_scorer-end", replace(_HYPOTHESES, keeps_end=True), (5,), _indices, discrete=True),
     LayerCase("word_encoder", nn.WordEncoder(_TOKEN_ENCODER, 6), (1,), _tokens, discrete=True),
     LayerCase(
         "vision_transformer-scaled",

@@ -8,7 +8,12 @@ from typing import Any
 from sparkdl._base.lazy import LazyRegistry
 
 BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
-LOADERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.hub_models:load_finished_model"})
+LOADERS = LazyRegistry[Callable[..., Any]](
+    {
+        "transformers": "sparkdl.apps.text.hub_models:load_finished_model",
+        "zero_shot": "sparkdl.apps.text.zero_shot:load_zero_shot_model",
+    }
+)
 EXPORTERS = LazyRegistry[Callable[..., Any]](
     {
         "transformers": "sparkdl.apps.text.hub_exports:save_pretrained",

@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
     from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
     from sparkdl.nn.layers.tabular import TableEmbedding
-    from sparkdl.nn.layers.text_readers import PairEncoder, WordEncoder
+    from sparkdl.nn.layers.text_readers import HypothesisScorer, PairEncoder, WordEncoder
     from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
     from sparkdl.nn.layers.transformer import TransformerBlock
     from sparkdl.nn.layout import Layout
@@ -169,6 +169,7 @@ __all__ = [
     "HeUniform",
     "Hinge",
     "Huber",
+    "HypothesisScorer",
     "ImageEncoder",
     "InBatchContrastive",
     "Input",

@@ -68,6 +68,7 @@ LAYERS = _register(
     "layers.encoders:ImageEncoder",
     "layers.encoders:TextEncoder",
     "layers.decoder:TextDecoder",
+    "layers.text_readers:HypothesisScorer",
     "layers.text_readers:PairEncoder",
     "layers.text_readers:WordEncoder",
     "layers.encoders:VisionTransformer",

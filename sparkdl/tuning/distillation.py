@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl._base.text import format_table
+from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.data import DataInfo, Text
@@ -106,6 +107,7 @@ def distill(
         Interrupted: On Ctrl-C. Its `result` holds the student so far.
     """
     _check_teacher(teacher)
+    teacher, data = bind_columns(teacher, data)
     mentor = Teacher(teacher.model, teacher.params, temperature, soft)
     loss = unwrap_loss(teacher.model.loss)
     training = resolve_training_options(training, settings.pop("effort", None))

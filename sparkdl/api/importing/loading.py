@@ -31,7 +31,9 @@ def from_pretrained(
     prompt_format: Literal["text", "chat"] | None = None,
     spec: DataSpec | Mapping[str, Any] | None = None,
     example: Any = None,
-    classes: Sequence[Label] | None = None,
+    classes: Sequence[Label] | Mapping[Label, str] | None = None,
+    template: str | None = None,
+    multi_label: bool = False,
     from_logits: bool | None = None,
     output: str | int | None = None,
 ) -> TrainedModel:
@@ -40,7 +42,7 @@ def from_pretrained(
     A name gives a classifier of texts or images, a tagger, a reranker or a language model. The probabilities are those
     of transformers' `pipeline`. A reranker has one output, the probability of a match. A language model generates
     greedy answers; see `TrainedModel.with_generation`. A model without a head predicts embeddings. A row whose inputs
-    are all null gets no prediction.
+    are all null gets no prediction. With `classes`, an NLI model or an embedding model labels texts without training.
 
     A module or an ONNX file predicts its outputs in evaluation mode, or probabilities if you pass `classes`. The module
     is not modified, and scoring needs neither PyTorch nor ONNX. A module also takes lists of varying length. They are
@@ -74,11 +76,15 @@ def from_pretrained(
             types. Without it, they are taken from `spec`, from the ONNX file, or from the first layer of a module with
             one feature. If a module has several features, they are read as single numbers, or as lists if one of them
             is called "input_ids".
-        classes: The class labels in the order of the outputs. The model then predicts labels and probabilities. Logits
+        classes: For a name, the labels to choose from, or a dict from each label to the words that describe it. For a
+            module or an ONNX file, the labels in the order of the outputs, which then become probabilities. Logits
             get a softmax, and a single logit gets a sigmoid, which gives the probability of the second class. Outputs
             that already are probabilities stay unchanged. With several sigmoid outputs, or with the task "multilabel"
             in `spec`, the classes are independent tags. Outputs of the shape (classes, height, width), or of one
             channel for two classes, give masks. Their classes must be integers.
+        template: For a name with `classes`, the sentence that describes a class, with "{}" in place of the class. It
+            defaults to "This example is {}." for an NLI model, and to the class alone for an embedding model.
+        multi_label: Whether an NLI model scores each of the `classes` independently, as tags. One class implies it.
         from_logits: True if the outputs for `classes` are logits or log-probabilities, and False if they are
             probabilities. By default, they are read as probabilities if the network ends in a sigmoid or a softmax, or
             if its outputs for random rows sum to 1. It is required for other outputs that lie between 0 and 1.
@@ -118,13 +124,20 @@ def from_pretrained(
         )
     for_names: dict[str, Any] = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
     for_networks = {"spec": spec, "example": example, "classes": classes, "from_logits": from_logits, "output": output}
+    for_classes = {"template": template, "multi_label": multi_label}
     if is_torch_module(name) or is_onnx_file(path):
-        if unused := [key for key, value in for_names.items() if value]:
+        if unused := [key for key, value in (for_names | for_classes).items() if value]:
             raise ConfigError(f"{unused[0]} needs the name of a model; got a module or an ONNX file. Omit it.")
         from sparkdl.api.importing.models import import_model
 
         return import_model(path or name, features, label, **for_networks)
-    if unused := [key for key, value in for_networks.items() if value is not None]:
+    if unused := [key for key, value in for_networks.items() if value is not None and key != "classes"]:
         raise ConfigError(f"{unused[0]} needs a PyTorch module or an ONNX file; got {path!r}. Omit it.")
-    model: TrainedModel = LOADERS["transformers"](path, features, label, **for_names)
+    if classes is not None:
+        for_names |= for_classes | {"classes": classes}
+    elif unused := [key for key, value in for_classes.items() if value]:
+        raise ConfigError(f"{unused[0]} needs the labels to choose from; got none. Pass classes=[...].")
+    model: TrainedModel = LOADERS["transformers" if classes is None else "zero_shot"](
+        path, features, label, **for_names
+    )
     return model if features else replace(model, data=replace(model.data, detected={OPEN: True}))

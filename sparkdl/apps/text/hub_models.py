@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl._base.inputs import Inputs
-from sparkdl._base.typing import Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
@@ -34,7 +34,7 @@ from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.nn.transforms.transfer import pack_parameters
-from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, OutputLayer, find_head
+from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, find_head
 from sparkdl.pretrained.loading import read_model_config
 from sparkdl.pretrained.registry import get_family
 from sparkdl.tasks.registry import attach_task, choose_task
@@ -46,7 +46,7 @@ def load_finished_model(
     name: str, features: Any, label: str | None, revision: str, max_length: int, prompt_format: str | None
 ) -> TrainedModel:
     """Load a model of transformers by its name or its folder. `from_pretrained` describes the arguments."""
-    config = read_model_config(name, revision)
+    config = read_model_config(name, revision, call="from_pretrained")
     modality = get_family(config).modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
     columns: Any = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
@@ -69,14 +69,19 @@ def load_finished_model(
     spec = load_encoders(declare_model_columns(spec, name, options), is_finished=True)
     encoder = select_pretrained(spec.columns)[spec.features[0]].get_encoder()
     assert encoder.output_layer is not None
-    loss, info = _describe_data(spec, encoder.output_layer)
+    loss, info = describe_classifier(spec, encoder.output_layer.labels, encoder.output_layer.problem)
     net = build_named_model(info, info.shape, len(encoder.output_layer.b))
-    task = choose_task(info.spec, loss)
-    loss, info = task.adapt_loss(loss, net, info)
-    model = nn.Model(net, loss, info.shape)
     (prefix,) = find_encoders(net, info.shape)
     weights = {prefix + key: value for key, value in encoder.weights.items()}
     weights |= {f"{find_linear_head(net)}{key}": getattr(encoder.output_layer, key) for key in ("W", "b")}
+    return assemble_classifier(net, loss, info, weights)
+
+
+def assemble_classifier(net: nn.Layer, loss: nn.Loss, info: DataInfo, weights: Mapping[str, Array]) -> TrainedModel:
+    """Return the model that has these weights, for the loss and the description from `describe_classifier`."""
+    task = choose_task(info.spec, loss)
+    loss, info = task.adapt_loss(loss, net, info)
+    model = nn.Model(net, loss, info.shape)
     metrics = task.choose_metrics_for_data(info) or task.choose_metrics(loss)
     params = pack_parameters(model, weights, np.dtype(np.float32))
     return TrainedModel(model, params, drop_fine_tuned_encoder_weights(info), metrics)
@@ -108,7 +113,8 @@ def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedMode
     kinds = dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
     spec = replace(old.spec, features=tuple(features), columns=kinds)
     info = replace(_describe_columns(spec, old.target_shape, old.labels), threshold=old.threshold)
-    keeps_network = model.model.constants or not old.encoders[old.spec.features[0]].head
+    has_head = old.encoders[old.spec.features[0]].head and not isinstance(model.model.net, nn.HypothesisScorer)
+    keeps_network = model.model.constants or not has_head
     if keeps_network and len(features) == len(old.spec.features):
         return replace(model, data=info)
     if keeps_network:
@@ -120,19 +126,19 @@ def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedMode
     return replace(model, model=replace(model.model, net=net, in_shape=info.shape), data=info)
 
 
-def _describe_data(spec: DataSpec, output: OutputLayer) -> tuple[nn.Loss, DataInfo]:
+def describe_classifier(spec: DataSpec, names: tuple[Label, ...], problem: str | None) -> tuple[nn.Loss, DataInfo]:
     """Return the loss that a head implies, and a description of its columns without any rows."""
-    count = len(output.labels)
+    count = len(names)
     labels = None
     loss: nn.Loss
-    if output.problem == REGRESSION:
+    if problem == REGRESSION:
         loss = nn.MSE()
-    elif output.problem == MULTI_LABEL or count == 1:
+    elif problem == MULTI_LABEL or count == 1:
         loss = nn.BinaryCrossEntropy()
-        spec = replace(spec, tags=output.labels if count > 1 else ())  # type: ignore[arg-type]
+        spec = replace(spec, tags=names if count > 1 else ())  # type: ignore[arg-type]
     else:
         loss = nn.SoftmaxCrossEntropy()
-        labels = LabelMap(output.labels)
+        labels = LabelMap(names)
     spec = replace(spec, target=loss.target, standardize_target=False)
     spec = attach_task(spec, choose_task(spec, loss))
     target_shape = (1,) if spec.has_steps else (count,) * (labels is None and count > 1)

@@ -27,26 +27,31 @@ from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.features import FIRST_TEXT
 from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
+from sparkdl.nn.layers.text_readers import HypothesisScorer
 
 SAMPLE_ROWS = 100
 
 
 def read_suitable_columns(model: TrainedModel, data: Any, features: Any) -> TrainedModel:
     """Return the model bound to `features`, or else to the suitable columns of `data`. Raise DataError if ambiguous."""
-    return rename_features(model, DataSpec(features).features if features else _choose_features(model.data, data))
+    return rename_features(model, DataSpec(features).features if features else _choose_features(model, data))
 
 
-def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
+def _choose_features(model: TrainedModel, data: Any) -> tuple[str, ...]:
+    info = model.data
     own = info.spec.features
     (encoder, *_) = info.encoders.values()
+    takes_pairs = encoder.head == "texts" and not isinstance(model.model.net, HypothesisScorer)
     rows = _open_rows(data, info)
     if rows is None:
         is_list = isinstance(data, list | tuple) and len(data) > 0
-        return PAIR if is_list and encoder.head == "texts" and is_pair(data[0]) else own
+        return PAIR if is_list and takes_pairs and is_pair(data[0]) else own
     present = rows.schema.names
-    for names in (PAIR if encoder.head == "texts" else own, own, own[:1] * (len(present) == 1)):
+    for names in (PAIR if takes_pairs else own, own, own[:1] * (len(present) == 1)):
         if names and all(select_sources(present, [name]) for name in names):
             return names
+    if len(own) == 1 and encoder.modality in ("text", "chat") and {"chunk", "start", "end"} <= {*present}:
+        return ("chunk",)
     others = [name for name in present if name not in select_sources(present, info.spec.label_columns)]
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
     sample = open_source(rows).read_sample(others or present, SAMPLE_ROWS)

@@ -20,6 +20,7 @@ from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.fitting.arguments.presets import PRETRAINED, RECIPES, map_layer_types_to_config_keys
 from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.nn.layers.text_readers import HypothesisScorer
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.train.checkpoint.reader import read_latest_settings
 from sparkdl.train.checkpoint.warm_start import SavedWeights, is_weights_file, read_weights
@@ -40,6 +41,7 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     net: Any = weights.bound_task.network or model.net
     loss = None if weights.bound_task.network else unwrap_loss(model.loss)
     named = [kind.encoder for kind in select_pretrained(weights.data.spec.columns).values() if kind.head]
+    named = [] if isinstance(net, HypothesisScorer) else named  # which is not the network that its name builds
     if weights._module is not None and weights.data.train_rows:  # `from_pretrained` has bound the columns in the graph
         net = weights.to_torch()
     elif named:

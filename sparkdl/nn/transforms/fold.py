@@ -81,7 +81,7 @@ def fuse_sublayers(layer: Layer, p: Params) -> Folded:
         return Checkpointed(block), {"block": block_p}
     if isinstance(layer, ImageEncoder | TextReader) and isinstance(layer.body, PackedTransformer):
         body, body_p = fuse_sublayers(layer.body, p["body"])
-        return replace(layer, body=body), {"body": body_p}
+        return replace(layer, body=body), {**p, "body": body_p}
     if isinstance(layer, PackedTransformer) and layer.lora_rank:
         return replace(layer, lora_rank=0), merge_adapters(p)
     return layer, p
