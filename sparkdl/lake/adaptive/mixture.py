@@ -26,6 +26,8 @@ PARTS = 3
 MIXTURES = np.array([w for w in itertools.product(range(PARTS + 1), repeat=len(NETWORKS)) if sum(w) == PARTS]) / PARTS
 EVEN = int(MIXTURES.var(axis=1).argmin())
 DISCOUNT = 0.8  # of the earlier scores, with each new partition
+FAST_SCORES = MIXTURES[:, NETWORKS.index("fast")]  # after a sudden change, which all networks predicted equally badly
+SUDDEN_RATIO = 4.0  # of the best mixture's error to the usual one
 
 
 def mix(model: TrainedModel, networks: Array, mixture: Array) -> TrainedModel:
@@ -41,10 +43,24 @@ def choose_mixture(scores: Array) -> Array:
 
 
 def update_scores(
-    scores: Array, model: TrainedModel, networks: Array, rows: pa.Table, partitions: Sequence[str], metric: Metric
+    scores: Array,
+    model: TrainedModel,
+    networks: Array,
+    rows: pa.Table,
+    partitions: Sequence[str],
+    metric: Metric,
+    usual: float | None,
 ) -> Array:
-    """Add each mixture's results on new partitions, oldest first, to the discounted scores."""
-    for values, weight in _measure_mixtures(model, networks, rows, partitions, metric):
+    """Add each mixture's results on new partitions, oldest first, to the discounted scores.
+
+    If the last two partitions are both far worse than `usual`, the metric of `model` at its promotion, the data has
+    changed suddenly, and the scores start again in favor of the fast network.
+    """
+    results = list(_measure_mixtures(model, networks, rows, partitions, metric))
+    is_error = usual is not None and usual > 0 and get_metric_direction(metric.name) < 0
+    if is_error and len(results) > 1 and all(values.min() / SUDDEN_RATIO > usual for values, _ in results[-2:]):
+        return FAST_SCORES
+    for values, weight in results:
         # Relative values keep one partition with extreme labels from deciding for weeks.
         relative = (values - values.mean()) / (np.abs(values).mean() or 1.0)
         scores = DISCOUNT * scores + get_metric_direction(metric.name) * weight * relative

@@ -24,7 +24,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.lake.adaptive.categories import CategoryHistory
-from sparkdl.lake.adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
+from sparkdl.lake.adaptive.mixture import FAST_SCORES, MIXTURES, NETWORKS, choose_mixture, mix, update_scores
 from sparkdl.lake.adaptive.novelty import Novelty, find_novelty
 from sparkdl.lake.adaptive.refit import LastRefit, has_model_changed
 from sparkdl.lake.adaptive.rehearsal import reads_signals
@@ -276,8 +276,8 @@ class AdaptiveTrainer:
 
     def _score_mixtures(self, selection: Selection, state: AdaptiveState, rows: RunRows) -> Array:
         """Score the mixtures of the networks that were in production when the new partitions arrived."""
-        if selection.lasting:  # all networks were equally wrong, and the earlier scores no longer apply
-            return MIXTURES[:, NETWORKS.index("fast")]
+        if selection.lasting:
+            return FAST_SCORES
         window = selection.window
         arrived = [value for value in window.changes.new if value in rows.fresh and value not in window.late]
         if not arrived or state.networks is None:
@@ -296,7 +296,10 @@ class AdaptiveTrainer:
         model = self.start if version == self._parent else load_version(self._config.data, version)
         assert model is not None
         metric = choose_metric(model, self._config.evaluation)
-        return update_scores(state.scores, model, then.networks, rows.sample, arrived, metric)
+        evaluation = version.about["evaluation"]
+        recorded = evaluation["score"]["challenger"] if evaluation["metric"] == metric.name else None
+        usual = recorded if isinstance(recorded, float) else None  # NaN is stored as text
+        return update_scores(state.scores, model, then.networks, rows.sample, arrived, metric, usual)
 
     def _find_version_before(self, selection: Selection, value: str) -> Version | None:
         """Return the latest ancestor whose labels do not overlap those of a partition, or raise if it was pruned."""

@@ -40,7 +40,7 @@ def test_the_newest_partition_is_learned_and_a_sudden_change_is_followed(tmp_pat
     results = [nights.run(day) for day in (9, 10, 11)]
     assert [result.decision for result in results] == ["kept", "promoted", "promoted"]
     assert results[0].record["window"]["plan"] == "train on partition 9, replay 8 earlier, check on held-out rows"
-    assert results[-1].record["training"]["mixture"]["fast"] == 1
+    assert [result.record["training"]["mixture"]["fast"] for result in results[1:]] == [1, 1]
     assert nights.measure(line(99, offset=14)) < 3  # a fit on all days would be off by 2.9 squared
 
 
