@@ -84,6 +84,14 @@ def test_a_request_log_needs_a_mask_and_keeps_other_requests(job):
     assert (read_ids(job.folder / "log"), PERSON.encode() in log.read_bytes()) == ([2, 3], False)
 
 
+def test_requests_without_an_id_are_named_despite_a_mask(job, spark):
+    store(job, pa.table({"shop": ["north", "south"]}), f"requests-{'0' * 32}.parquet", day=9)
+    for text in (PERSON, f"customer={PERSON}"):
+        (left,) = search(job, spark, text).left
+        assert "has requests without an id" in left
+    assert search(job, spark, f"shop={PERSON}").left == []
+
+
 def test_rows_that_may_be_other_peoples_are_named_but_kept(job, spark):
     strangers = make_rows(LEARNED, 3, 500).drop_columns("day")
     store(job, pa.concat_tables([read_learned(job), strangers]))

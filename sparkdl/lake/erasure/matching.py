@@ -61,6 +61,13 @@ class RowMatcher:
                 found |= is_equal
         return found
 
+    def can_identify(self, table: pa.Table) -> bool:
+        """Return whether logged requests may have an id: a key, a mask's column, or a column besides the inputs."""
+        names = {name.lower() for name in table.column_names}
+        has_keys = bool(self.keys) and {*self.keys} <= {*table.column_names}
+        has_extras = bool({*table.column_names} - {*self._features} - self._outputs)
+        return has_keys or any(column in names if column else has_extras for column, _ in self._masks)
+
     def find_columns(self, table: pa.Table) -> list[str]:
         """List the columns that have one of the texts as a word, or as a number that is not a usual value there."""
         found = {

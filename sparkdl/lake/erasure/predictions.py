@@ -51,6 +51,10 @@ IN_COLUMNS = (
 )
 UNMATCHED = "has rows that the lake lacks in {}. Pass the id that they have there as --mask ID, or delete them."
 REQUESTS = "has requests in {}, which only an id can tell apart. Pass the person's id as --mask ID."
+NO_ID = (
+    "has requests without an id in {}. If an input identifies people, name it, as in --mask COLUMN=VALUE. Otherwise, "
+    "delete those files if they may hold the person's requests."
+)
 NO_OWNER = "has events without the key of their join in {}. If they may be the person's, delete those files."
 UNREADABLE = "has files that cannot be searched: {}. Delete the person's rows from them."
 HISTORY = (
@@ -272,7 +276,9 @@ class _Search:
         if is_request_log(name):
             if any(_lacks_owners(rows, each.to_join()) for each in self._lake.events):
                 return NO_OWNER
-            return None if matcher.texts else REQUESTS
+            if not matcher.texts:
+                return REQUESTS
+            return None if matcher.can_identify(rows) else NO_ID
         unmatched = matcher.find_unmatched_rows(rows, value, strict=not matcher.texts)
         if unmatched is None:  # as for an expired partition
             return None if matcher.texts else UNMATCHED
