@@ -98,9 +98,11 @@ def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row
         )
     # The scaling of a number would reveal the values of its few rows.
     holders = {key: np.unique(row[np.asarray(events[key].is_valid())]) for key in groups["numbers"]}
-    if rare := [key for key, rows in holders.items() if len(rows) < min(min_rows, len(np.unique(row)))]:
+    if rare := [key for key, rows in holders.items() if len(rows) < min_rows]:
         inform(log, "column %r: the fields %s are not used, because too few rows have them", name, format_names(rare))
         groups["numbers"] = [key for key in holders if key not in rare]
+        if not any(groups.values()):  # a kind needs a field, and rare categories are not stored
+            groups["categories"] = rare
     # An event happens at the time that is most often present, and before its other times, such as a delivery.
     days = {key: _read(read_days, events[key]) for key in groups["times"]}
     times = sorted(days, key=lambda key: (np.isnan(days[key]).sum(), np.nansum(days[key]), key))

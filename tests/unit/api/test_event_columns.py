@@ -237,3 +237,12 @@ def test_a_number_is_used_only_if_three_rows_have_it(holders):
     rows = pd.DataFrame({"x": np.arange(20.0), "orders": histories, "y": np.arange(20) % 2})
     kind = fit(rows, spec={"valid_fraction": 0.0}).data.spec.columns["orders"]
     assert ("debt" in kind.numbers) == (holders == 3)
+
+
+def test_the_numbers_of_the_only_two_histories_are_not_stored():
+    histories = [[{"debt": 7001.0 + n} for n in range(30)] if i < 2 else [] for i in range(20)]
+    rows = pd.DataFrame({"x": np.arange(20.0), "orders": histories, "y": np.arange(20) % 2})
+    model = fit(rows, spec={"valid_fraction": 0.0})
+    (encoder,) = list_event_encoders(model.data.preprocess)
+    assert not any(scaling.center for scaling in encoder.scalings)
+    assert np.isfinite(model.predict(rows)).all()
