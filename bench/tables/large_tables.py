@@ -72,7 +72,7 @@ def score_lightgbm(train: pd.DataFrame, test: pd.DataFrame, **options: Any) -> f
     x = pd.concat([train, test]).drop(columns="y")
     for name in x.select_dtypes("datetime"):
         times = x.pop(name).dt
-        x = x.assign(hour=times.hour + times.minute / 60, weekday=times.weekday, yearday=times.dayofyear)
+        x = x.assign(hour=times.hour + times.minute / 60, weekday=times.day_of_week, yearday=times.day_of_year)
     x = x.astype(dict.fromkeys(x.select_dtypes("object"), "category"))
     trees = LGBMClassifier(verbose=-1, **options).fit(x[: len(train)], train["y"])
     return compute_log_loss(test["y"], trees.predict_proba(x[len(train) :])[:, 1])

@@ -61,7 +61,7 @@ def measure_lightgbm(rows: pd.DataFrame, is_later: pd.Series) -> float:
     """Return the loss of default LightGBM on the later rows."""
     date = rows.date.dt
     x = rows.drop(columns=["y", "date"])
-    x = x.assign(hour=date.hour, weekday=date.weekday, yearday=date.dayofyear, rank=rows.date.rank())
+    x = x.assign(hour=date.hour, weekday=date.day_of_week, yearday=date.day_of_year, rank=rows.date.rank())
     x = x.astype({name: "category" for name in x if not pd.api.types.is_numeric_dtype(x[name])})
     settings = {"objective": "binary" if rows.y.dtype == bool else "l2", "verbose": -1, "num_threads": 1}
     model = lightgbm.train(settings, lightgbm.Dataset(x[~is_later], rows.y[~is_later]))

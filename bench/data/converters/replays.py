@@ -17,7 +17,7 @@ FLIGHT_FEATURES = ["carrier", "origin", "dest", "hour", "wind_speed", "visibilit
 def convert_bikes(file: Path) -> pd.DataFrame:
     """Return weeks of hourly rentals. As in the source, Sunday is weekday 0."""
     rows = dated.convert_bikes(file)
-    rows.insert(2, "weekday", (rows.date.dt.dayofweek.astype(np.int64) + 1) % 7)
+    rows.insert(2, "weekday", (rows.date.dt.day_of_week.astype(np.int64) + 1) % 7)
     return _number_periods(rows, "2011-07-16", days=7)
 
 

@@ -170,7 +170,7 @@ def test_rows_whose_labels_have_not_arrived_are_not_the_latest():
     assert fit_one_step(rows, replace(BY_TIME, handle_invalid="skip")).verdict.rows == 240
 
 
-@pytest.mark.parametrize("times", [ROWS.date, ROWS.date.dt.dayofyear], ids=["timestamps", "numbers"])
+@pytest.mark.parametrize("times", [ROWS.date, ROWS.date.dt.day_of_year], ids=["timestamps", "numbers"])
 def test_the_gap_is_left_out_of_the_first_stage_only(times, monkeypatch):
     stages = []
     combine = refit.combine_stages
@@ -255,7 +255,7 @@ def test_any_network_validates_by_any_form_of_a_time(form, tmp_path):
     times = {
         "date": rows.date.dt.date,
         "zoned": rows.date.dt.tz_localize("Asia/Tokyo"),
-        "number": rows.date.dt.dayofyear,
+        "number": rows.date.dt.day_of_year,
     }
     rows = rows.assign(date=times.get(form, rows.date.dt.strftime("%Y-%m-%d")))
     rows.loc[ROWS.index[:3], "date"] = None
