@@ -63,8 +63,9 @@ FIXED       := -m "long and not nightly" tests/platforms/test_standalone.py::tes
 # The folders of tests/unit whose results depend on no kernel and no matrix product.
 NOT_NUMERICAL := backends codec config data/io distributed doctor project samplers simulate storage
 
-# Spark loads an incubator module, and the JVM's warning about it cannot be disabled.
-DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)
+# Spark loads an incubator module and opens a package that Java 25 lacks. The JVM's warnings cannot be disabled.
+DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v -e 'WARNING: Using incubator modules' \
+    -e 'WARNING: package sun.security.action not in java.base' || true)
 
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
@@ -133,7 +134,7 @@ test-connectors: spark-env ## test against Spark's Delta and Iceberg connectors;
 test-platforms: spark-env ## test on real clusters, schedulers and stores; needs root, Maven, micromamba, npm
 	@bash scripts/test_platforms.sh $(ARGS)
 
-test-arm: ## test kernels and small fits on an emulated ARM processor; needs Debian 12
+test-arm: ## test kernels and small fits on an emulated ARM processor; needs Debian 12, micromamba
 	@$(INSTALL)
 	@bash scripts/test_arm.sh $(ARGS)
 

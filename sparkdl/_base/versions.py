@@ -49,9 +49,12 @@ def check_supported_versions() -> None:
 
 
 def ignore_pandas_warning() -> None:
-    """Hide PySpark's warning about pandas 3 where Arrow functions and Spark Connect cause it. Other filters win."""
+    """Hide PySpark's warning about pandas 3 where starting a session or an Arrow function causes it.
+
+    The filter goes last, so that the user's own filters take precedence.
+    """
     text = "PySpark does not yet fully support pandas >= 3.0.0"
-    modules = r"pyspark\.sql\.(pandas\.functions|connect\.utils)"
+    modules = r"pyspark\.(sql\.pandas\.functions|sql\.connect\.utils|testing\.utils)"
     warnings.filterwarnings("ignore", text, FutureWarning, modules, append=True)
 
 

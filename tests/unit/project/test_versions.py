@@ -61,6 +61,13 @@ def test_windows_is_rejected_before_any_posix_module_is_imported() -> None:
     assert "Install it in WSL 2" in run_python(f"{hide}; import sparkdl")
 
 
+@pytest.mark.long
+def test_pyspark_does_not_warn_about_pandas_in_the_calls_of_a_fit() -> None:
+    """A new session imports the first module, and `mapInArrow` calls `pandas_udf`."""
+    calls = "import pyspark.testing.utils, pyspark.sql.connect.session; pyspark.sql.functions.pandas_udf('int')"
+    assert run_python(f"import sparkdl; {calls}") == ""
+
+
 def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     groups = [*project["optional-dependencies"].values(), project["dependencies"]]
