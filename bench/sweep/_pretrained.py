@@ -19,6 +19,7 @@ from bench.sweep._timing import (
 )
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+BART_MNLI = "facebook/bart-large-mnli"
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
@@ -67,6 +68,32 @@ def embed_short_texts() -> Times:
 @row
 def embed_long_documents() -> Times:
     return race_embedding(join_reviews(16, 250), turns=1)
+
+
+@row
+def chunk_long_documents() -> Times:
+    encoder, rivals = embedders()
+    tokenizer = rivals["sentence-transformers"].__self__.tokenizer
+    texts = join_reviews(16, 250)
+    options = {"truncation": True, "max_length": 256, "stride": 32, "return_offsets_mapping": True}
+
+    def run_rival() -> list[str]:  # which ends a window at any token
+        batch = tokenizer(texts, return_overflowing_tokens=True, **options)
+        windows = zip(batch["overflow_to_sample_mapping"], batch["offset_mapping"], strict=True)
+        return [texts[i][offsets[1][0] : offsets[-2][1]] for i, offsets in windows]
+
+    return race(lambda: encoder.chunk(pd.DataFrame({"body": texts}), "body", overlap=32), {"transformers": run_rival})
+
+
+@row
+def label_without_training() -> Times:
+    import transformers
+
+    texts = join_reviews(4, 1)
+    classes = ["praise", "criticism", "a summary of the plot"]
+    model = sparkdl.from_pretrained(BART_MNLI, classes=classes)
+    rival = transformers.pipeline("zero-shot-classification", BART_MNLI, device="cpu")
+    return race(lambda: model.predict(texts), {"transformers": lambda: rival(texts, classes, batch_size=12)}, turns=1)
 
 
 @cache
