@@ -113,8 +113,8 @@ def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedMode
     kinds = dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
     spec = replace(old.spec, features=tuple(features), columns=kinds)
     info = replace(_describe_columns(spec, old.target_shape, old.labels), threshold=old.threshold)
-    has_head = old.encoders[old.spec.features[0]].head and not isinstance(model.model.net, nn.HypothesisScorer)
-    keeps_network = model.model.constants or not has_head
+    has_head = old.classes or old.encoders[old.spec.features[0]].head
+    keeps_network = model.model.constants or not has_head or isinstance(model.model.net, nn.HypothesisScorer)
     if keeps_network and len(features) == len(old.spec.features):
         return replace(model, data=info)
     if keeps_network:

@@ -7,7 +7,7 @@ A model for natural language inference (NLI) scores how strongly a text entails 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, cast
 
@@ -18,7 +18,7 @@ from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.hub_models import assemble_classifier, describe_classifier, load_finished_model
-from sparkdl.apps.text.networks import replace_input_layer_with_column_encoders
+from sparkdl.apps.text.networks import build_named_model
 from sparkdl.data import DataSpec, Text
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError
@@ -131,8 +131,7 @@ def _build_similarity_model(spec: DataSpec, sentences: Mapping[Label, str]) -> T
     encoder = replace(encoder, net=replace(encoder.net, normalize=True))
     spec = replace(spec, columns={column: kind.with_encoder(encoder)})
     loss, info = describe_classifier(spec, tuple(sentences), SINGLE_LABEL)
-    layers: Sequence[nn.Layer] = [nn.TableEmbedding(cast(Any, info.shape).parts), nn.Dense(len(sentences))]
-    net = replace_input_layer_with_column_encoders(nn.Sequential(layers), info)
+    net = build_named_model(info, info.shape, len(sentences))
     (prefix,) = find_encoders(net, info.shape)
     weights = {prefix + key: value for key, value in encoder.weights.items()}
     output = {"W": _weigh_embeddings(encoder.encode(list(sentences.values()))).T, "b": np.zeros(len(sentences))}
