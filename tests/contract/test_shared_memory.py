@@ -224,7 +224,7 @@ def test_allreduce_falls_back_to_messages_if_mapping_fails(monkeypatch):
 def test_shared_zeros_are_visible_to_all_ranks_and_leave_no_file(memfd, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     if not memfd:
-        monkeypatch.delattr("os.memfd_create")
+        monkeypatch.setattr("sparkdl.comm.transport._memfd.memfd_create", None)
     with group("inproc", 3) as ranks:
         views = run(ranks, lambda t: sharing_module.shared_zeros(t, 10_000))
     views[1][-1] = 7

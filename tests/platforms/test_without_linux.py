@@ -13,15 +13,17 @@ from tests.support.spark_processes import ROOT, environment
 
 HIDE_FOLDERS = 'for folder in /proc /sys /dev/shm; do mount -t tmpfs -o ro none $folder; done; exec "$@"'
 HIDE_CALLS = """
-import os, socket
-del os.memfd_create, os.posix_fallocate, os.sched_getaffinity, os.sched_setaffinity
+import ctypes, os, socket
+ctypes.CDLL.memfd_create = None
+del os.posix_fallocate, os.sched_getaffinity, os.sched_setaffinity
 del socket.TCP_KEEPIDLE, socket.TCP_QUICKACK
 """
 PROGRAM = """
 import os, sys
 import sparkdl
+from sparkdl.comm.transport.memory_sharing import supports_shared_memory
 
-assert not hasattr(os, "memfd_create") and not os.listdir("/proc")
+assert not supports_shared_memory() and not os.listdir("/proc")
 digits, folder = sys.argv[1:]
 spec = sparkdl.DataSpec(features=("pixels",), label="label", scale=1 / 16)
 for strategy in ("allreduce", "hogwild"):

@@ -26,6 +26,7 @@ from sparkdl.comm.executor import compile_schedule, execute_schedule
 from sparkdl.comm.schedules import CollectiveSchedule
 from sparkdl.comm.schedules.base import _RankSubsetSchedule
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_schedule
+from sparkdl.comm.transport import _memfd
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
@@ -40,7 +41,7 @@ _ANSWER = struct.Struct("<?qq")  # accepted, process, descriptor of the wake eve
 
 def supports_shared_memory() -> bool:
     """Return whether shared-memory channels are supported. They need Linux and x86-64 store ordering."""
-    return hasattr(os, "memfd_create") and platform.machine() == "x86_64"
+    return _memfd.memfd_create is not None and platform.machine() == "x86_64"
 
 
 def get_host_and_container_id() -> str:
@@ -171,9 +172,7 @@ def _build_proc_fd_path(pid: int, fd: int) -> str:
 
 def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
     """Create an anonymous memory file and return (descriptor, mapping), or (-1, None) on failure."""
-    try:
-        descriptor = os.memfd_create("sparkdl")
-    except OSError, AttributeError:  # AttributeError: not Linux
+    if (descriptor := _memfd.create_memory_file()) < 0:
         return -1, None
     try:
         os.ftruncate(descriptor, size)

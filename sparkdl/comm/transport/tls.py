@@ -17,6 +17,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 
 from sparkdl._base.security import get_security
+from sparkdl.comm.transport._memfd import create_memory_file
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls
 from sparkdl.errors import ConfigError, require_package
@@ -92,8 +93,7 @@ def _generate_certificate() -> tuple[str, str]:
 def _create_private_file(text: str) -> Iterator[str]:
     """Yield the path of a file that only this user can read. On Linux it is in memory."""
     with ExitStack() as stack:
-        if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-            descriptor = os.memfd_create("sparkdl")
+        if os.path.isdir("/proc/self/fd") and (descriptor := create_memory_file()) >= 0:
             path = f"/proc/self/fd/{descriptor}"
         else:
             descriptor, path = tempfile.mkstemp(".pem")
