@@ -15,6 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.pretrained._extra import import_optional_module
 
 # Like hf_hub_download, a request is retried only if the cache cannot answer instead.
+MAX_TIMEOUT_S = 2_000_000  # 23 days; a socket's poll takes at most 2**31 milliseconds
 ONE_ATTEMPT: dict[str, Any] = {"timeout": 10, "max_retries": 0}
 RETRIES: dict[str, Any] = {"timeout": 60, "retry_on_status_codes": (408, 429, 500, 502, 503, 504)}
 RETRY_WAITS_S = (1, 2, 4, 8)
@@ -114,7 +115,7 @@ class HubModel:
             cached = self._find_cached_listing()
         is_enough = cached and (cached["files"] or any(self.folder.glob(f"snapshots/{cached['commit']}/*.safetensors")))
         options = (ONE_ATTEMPT if is_enough else RETRIES) | ({"auth": login} if login else {})
-        options["timeout"] = max(options["timeout"], _get_constants().HF_HUB_ETAG_TIMEOUT)
+        options["timeout"] = min(max(options["timeout"], _get_constants().HF_HUB_ETAG_TIMEOUT), MAX_TIMEOUT_S)
         try:  # HfApi.model_info would not wait out a rate limit
             response = http.http_backoff("GET", url, headers=http.build_hf_headers(), **options)
             http.hf_raise_for_status(response)

@@ -119,6 +119,11 @@ def test_a_rate_limit_is_waited_out(hub, waits, limited):
     assert max(waits) >= 40
 
 
+def test_a_timeout_of_many_years_is_no_error(hub, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 10**10)
+    assert ModelSource("tiny/bert", None).revision == COMMIT
+
+
 @pytest.mark.parametrize("status", [500, 503])
 @pytest.mark.parametrize("part", ["/api/models", "tokenizer.json"])
 def test_a_server_error_is_waited_out(hub, waits, status, part):
