@@ -223,6 +223,11 @@ def _chats(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
     return rng.integers(1, 5, shape) * [1, 1, -1, -1, 0]
 
 
+def _prompts_and_answers(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    signs = np.array([[1, 1, 1, -1, -1, -1], [1, -1, -1, -1, 0, 0], [1, 1, 1, 1, -1, 0], [1, 1, 0, 0, 0, 0]])
+    return rng.integers(1, 5, shape) * signs[np.arange(shape[0]) % len(signs)]
+
+
 def _distributions(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.dirichlet(np.ones(4), rows)
 
@@ -363,6 +368,17 @@ _BOTTLENECK = nn.Sequential([nn.Conv2D(3, 1), nn.Tanh(), nn.Conv2D(4, 3)])
 _ENCODER = {"width": 4, "depth": 1, "heads": 2, "hidden": 5, "eps": 1e-3}
 _TOKEN_ENCODER = nn.TextEncoder(vocabulary=4, positions=6, pooling="none", **_ENCODER)
 _DECODER = nn.TextDecoder(vocabulary=4, key_heads=1, head_size=2, **_ENCODER)
+_CROSS = {"vocabulary": 4, "key_heads": 2, "head_size": 3, "rotary_base": 0.0} | _ENCODER
+_T5 = nn.EncoderDecoder(
+    encoder=replace(_TOKEN_ENCODER, relative_bias=True, pre_norm=True),
+    **_CROSS | {"depth": 2, "relative_bias": True, "attention_scale": 1.0, "tied": False},
+)
+_BART = nn.EncoderDecoder(
+    encoder=replace(_TOKEN_ENCODER, dropout=0.2),
+    **_CROSS | {"positions": 6, "first_position": 2, "learned_positions": True, "start_token": 1},
+    pre_norm=False, gated=False, bias=True, lora_rank=1, dropout=0.2,
+)
+_POOLER = nn.EncoderDecoderPooler(encoder=_TOKEN_ENCODER, positions=4, causal=True, pooling="lasttoken", **_CROSS)
 _BLOCK_OPTIONS = {
     "modernbert": {"pre_norm": True, "embedding_norm": True, "norm": "layer_without_bias", "bias": False, "gated": True}
     | {"learned_positions": False, "windows": (0, 2), "rotary_bases": (100.0, 10.0)},
@@ -587,6 +603,9 @@ LAYERS = [
     LayerCase("text_encoder-tokens", _TOKEN_ENCODER, (4,), _indices, discrete=True),
     LayerCase("text_encoder-after-cls", replace(_TOKEN_ENCODER, pooling="mean_after_cls"), (4,), _indices, True),
     LayerCase("text_decoder", _DECODER, (5,), _chats, discrete=True),
+    LayerCase("encoder_decoder-t5", _T5, (6,), _prompts_and_answers, discrete=True),
+    LayerCase("encoder_decoder-bart", _BART, (6,), _prompts_and_answers, discrete=True),
+    LayerCase("encoder_decoder_pooler", _POOLER, (4,), _indices, discrete=True),
     LayerCase(
         "text_decoder-qwen",
         replace(_DECODER, qkv_bias=True, head_norms=True, tied=False, lora_rank=1),

@@ -766,9 +766,22 @@ class TrainedModel:
         return replace(self, model=model, params=params, data=data, verdict=None)
 
     def with_generation(
-        self, *, max_new_tokens: int | None = None, temperature: float | None = None, seed: int | None = None
+        self,
+        *,
+        max_new_tokens: int | None = None,
+        temperature: float | None = None,
+        seed: int | None = None,
+        num_beams: int | None = None,
+        length_penalty: float | None = None,
+        early_stopping: bool | Literal["never"] | None = None,
+        min_new_tokens: int | None = None,
+        no_repeat_ngram_size: int | None = None,
+        repetition_penalty: float | None = None,
     ) -> TrainedModel:
         """Choose how a language model generates its answers. An omitted argument keeps its value.
+
+        An encoder-decoder model, such as T5 or BART, starts with the settings of its `generation_config.json`. Only
+        such a model takes the arguments from `num_beams` on, which mean the same as in transformers' `generate`.
 
         Args:
             max_new_tokens: Maximum length of an answer in tokens, initially at least 256. A warning counts the cut
@@ -777,15 +790,25 @@ class TrainedModel:
                 the 50 most likely tokens.
             seed: Seed for sampling. A prompt gets the same answer in every call. Duplicate prompts get different
                 answers only within one batch of rows, which on Spark ends with the partition.
+            num_beams: Number of sequences that beam search continues. Sampling needs 1.
+            length_penalty: Beam search ranks answers by their log-probability over their length to this power.
+            early_stopping: Whether beam search ends once it has `num_beams` answers. False also waits until a better
+                one is unlikely, and "never" until it is impossible.
+            min_new_tokens: Number of tokens before which an answer cannot end.
+            no_repeat_ngram_size: If positive, no sequence of this many tokens occurs twice in an answer.
+            repetition_penalty: Values above 1 make the tokens that an answer already has less likely.
 
         Returns:
             A new model, which keeps the options when it is saved and served.
 
         Raises:
-            ConfigError: If the model is not a language model.
+            ConfigError: If the model is not a language model, or does not take an argument.
             ValueError: If a value is out of range.
         """
-        given = {"max_new_tokens": max_new_tokens, "temperature": temperature, "seed": seed}
+        given: dict[str, Any] = {"max_new_tokens": max_new_tokens, "temperature": temperature, "seed": seed}
+        given |= {"num_beams": num_beams, "length_penalty": length_penalty, "early_stopping": early_stopping}
+        given |= {"min_new_tokens": min_new_tokens, "no_repeat_ngram_size": no_repeat_ngram_size}
+        given["repetition_penalty"] = repetition_penalty
         options = {name: value for name, value in given.items() if value is not None}
         return replace(self, data=set_generation_options(self.data, options))
 

@@ -75,6 +75,8 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
     operations = network_operations + sum(each.net.estimate_cost(each.in_shape).work for each in frozen)
     chat = next((kind for kind in kinds.values() if isinstance(kind, Chat)), None)
     answer_tokens = 0 if chat is None else min(chat.max_new_tokens, ANSWER_TOKENS)
+    if chat is not None and chat.is_loaded and chat.get_encoder().is_encoder_decoder:
+        answer_tokens *= chat.build_search().num_beams
     cost = _weigh_texts(operations, encoders, answer_tokens)
     # A tagger reads all windows of a long text.
     limits = {name: math.inf if isinstance(kinds.get(name), TaggedText) else n for name, n in cost.text_chars.items()}

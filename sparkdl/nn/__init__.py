@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
     from sparkdl.nn.layers.embedding import Embedding
     from sparkdl.nn.layers.embedding_bag import EmbeddingBag
+    from sparkdl.nn.layers.encoder_decoder import EncoderDecoder, EncoderDecoderPooler
     from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
     from sparkdl.nn.layers.events import EventPooling
     from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
@@ -151,6 +152,8 @@ __all__ = [
     "Elementwise",
     "Embedding",
     "EmbeddingBag",
+    "EncoderDecoder",
+    "EncoderDecoderPooler",
     "EventPooling",
     "Expand",
     "FeatureTokens",

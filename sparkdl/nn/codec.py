@@ -68,6 +68,8 @@ LAYERS = _register(
     "layers.encoders:ImageEncoder",
     "layers.encoders:TextEncoder",
     "layers.decoder:TextDecoder",
+    "layers.encoder_decoder:EncoderDecoder",
+    "layers.encoder_decoder:EncoderDecoderPooler",
     "layers.text_readers:HypothesisScorer",
     "layers.text_readers:PairEncoder",
     "layers.text_readers:WordEncoder",

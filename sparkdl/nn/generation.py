@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -38,19 +39,14 @@ def generate_tokens(
     `temperature`, sampling depends only on the seed, the prompt and the number of identical prompts before it. Pass
     those numbers as `copies` if the prompts are only a part of the data.
     """
-    counts = Counter[tuple[int, ...]]()
-    rngs = []
-    for index, prompt in enumerate(map(tuple, prompts)):
-        copy = counts[prompt] if copies is None else copies[index]
-        rngs.append(np.random.default_rng((seed, copy, *prompt)) if temperature else None)
-        counts[prompt] += 1
+    rngs = create_generators(prompts, seed, copies) if temperature else [None] * len(prompts)
     lengths = np.array(list(map(len, prompts)), np.intp)
     answers: list[list[int]] = [[] for _ in prompts]
-    for active in _iter_batches(net, lengths):
+    for active in iter_batches(net, lengths, CACHE_VALUES):
         logits, cache = _read_prompts(net, p, [prompts[i] for i in active])
         for step in range(limit):
             for index, z in zip(active, logits, strict=True):
-                answers[index].append(_choose_token(z, temperature, rngs[index]))
+                answers[index].append(choose_token(z, temperature, rngs[index]))
             tokens = np.array([answers[index][-1] for index in active])
             goes_on = ~np.isin(tokens, list(stops)) & (lengths[active] + step < net.positions)
             if step == limit - 1 or not goes_on.any():
@@ -61,12 +57,22 @@ def generate_tokens(
     return answers
 
 
-def _iter_batches(net: TextDecoder, lengths: Array) -> Iterator[Array]:
+def create_generators(prompts: Sequence[Sequence[int]], seed: int, copies: Sequence[int] | None) -> list[Any]:
+    """Return each prompt's random generator, which depends on the seed, the prompt and its number of earlier copies."""
+    counts = Counter[tuple[int, ...]]()
+    rngs = []
+    for index, prompt in enumerate(map(tuple, prompts)):
+        rngs.append(np.random.default_rng((seed, counts[prompt] if copies is None else copies[index], *prompt)))
+        counts[prompt] += 1
+    return rngs
+
+
+def iter_batches(net: TextDecoder, lengths: Array, capacity: int) -> Iterator[Array]:
     """Yield the indices of each batch by increasing length. The longest prompt decides how many rows fit the cache."""
     order = np.argsort(lengths, kind="stable")
     while len(order):
         row_values = 2 * net.depth * net.key_heads * net.head_size * (lengths[order[-1]] + CACHE_GROWTH)
-        batches = -(-len(order) // np.clip(CACHE_VALUES // row_values, 1, MAX_ROWS))
+        batches = -(-len(order) // np.clip(capacity // row_values, 1, MAX_ROWS))
         order, batch = np.split(order, [len(order) - len(order) // batches])
         yield batch
 
@@ -82,10 +88,11 @@ def _read_prompts(net: TextDecoder, p: Params, prompts: Sequence[Sequence[int]])
     return _Prefill(net, x, cache).forward(p, embeddings[abs(x[x != 0])]), cache
 
 
-def _choose_token(logits: Array, temperature: float, rng: np.random.Generator | None) -> int:
+def choose_token(logits: Array, temperature: float, rng: np.random.Generator | None, top_k: int = TOP_K) -> int:
+    """Return the likeliest token, or with `rng` a sample from the `top_k` likeliest ones."""
     if rng is None:
         return int(logits.argmax())
-    likely = np.sort(np.argpartition(-logits, min(TOP_K, len(logits)) - 1)[:TOP_K])
+    likely = np.sort(np.argpartition(-logits, min(top_k, len(logits)) - 1)[:top_k])
     return int(likely[np.argmax(logits[likely] + temperature * rng.gumbel(size=len(likely)))])
 
 

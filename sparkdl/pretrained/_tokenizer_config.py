@@ -24,6 +24,7 @@ BERT_TOKENS = {f"{name}_token": f"[{name.upper()}]" for name in ("unk", "sep", "
 ROBERTA_TOKENS = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>", "sep_token": "</s>"}
 ROBERTA_TOKENS |= {"pad_token": "<pad>", "cls_token": "<s>", "mask_token": "<mask>"}
 DEBERTA_TOKENS = BERT_TOKENS | {"bos_token": "[CLS]", "eos_token": "[SEP]"}
+T5_TOKENS = {"eos_token": "</s>", "unk_token": "<unk>", "pad_token": "<pad>"}
 CLASSES: dict[str, tuple[str | None, Options]] = {  # the type of the vocabulary, and the default special tokens
     "BertTokenizer": ("WordPiece", BERT_TOKENS),
     "ConvBertTokenizer": ("WordPiece", BERT_TOKENS),
@@ -37,6 +38,8 @@ CLASSES: dict[str, tuple[str | None, Options]] = {  # the type of the vocabulary
     "XLMRobertaTokenizer": ("Unigram", ROBERTA_TOKENS),
     "CamembertTokenizer": ("Unigram", ROBERTA_TOKENS),
     "DebertaV2Tokenizer": ("Unigram", DEBERTA_TOKENS),
+    "T5Tokenizer": ("Unigram", T5_TOKENS),
+    "MT5Tokenizer": ("Unigram", T5_TOKENS),
     "GemmaTokenizer": (None, {}),  # like the next, it rebuilds the stages that its models' tokenizer.json has
     "Qwen2Tokenizer": (None, {}),
     "PreTrainedTokenizer": (None, {}),
@@ -67,7 +70,7 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
     kind, default_tokens = CLASSES[name]
     definition = _read_definition(source, kind == "WordPiece")
     added = _read_added_tokens(source, options, definition)
-    settings = default_tokens | options
+    settings = default_tokens | options | ({"add_prefix_space": True} if default_tokens is T5_TOKENS else {})
     options.setdefault("truncation_side", (definition.get("truncation") or {}).get("direction", "Right").lower())
     tokenizer = _parse_definition(json.dumps(definition | {"added_tokens": []} if kind else definition))
     if kind not in (None, actual := type(tokenizer.model).__name__):
@@ -81,7 +84,11 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
         _replace_stages(tokenizer, kind, settings, definition.get("normalizer"))
     _add_tokens(tokenizer, added, settings)
     library = import_optional_module("tokenizers")
-    if kind:
+    if default_tokens is T5_TOKENS:
+        end = [("</s>", tokenizer.token_to_id(_get_text(settings["eos_token"])))]
+        tokenizer.post_processor = library.processors.TemplateProcessing("$A </s>", "$A </s> $B </s>", end)
+        tokenizer.decoder = library.decoders.Metaspace()
+    elif kind:
         keys = ("bos_token", "eos_token") if kind == "Unigram" else ("cls_token", "sep_token")
         first, last = ((token, tokenizer.token_to_id(token)) for token in (_get_text(settings[key]) for key in keys))
         processors = library.processors
@@ -120,9 +127,10 @@ def fit_to_embeddings(definition: str, vocabulary: int) -> str:
     if (size := _parse_definition(definition).get_vocab_size()) <= vocabulary:
         return definition
     content = json.loads(definition)
-    content["added_tokens"] = [
-        each for each in content["added_tokens"] if each["id"] < vocabulary or not each["special"]
-    ]
+    for token in [each for each in content["added_tokens"] if each["id"] >= vocabulary and each["special"]]:
+        content["added_tokens"].remove(token)
+        if isinstance(content["model"]["vocab"], dict):
+            content["model"]["vocab"].pop(token["content"], None)
     if _parse_definition(definition := json.dumps(content)).get_vocab_size() > vocabulary:
         raise InvalidValueError(
             f"the tokenizer has {size:,} tokens, but the model embeds only {vocabulary:,}. The tokenizer and the "

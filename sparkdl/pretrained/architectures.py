@@ -6,12 +6,15 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from sparkdl import nn
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 
 Config = Mapping[str, Any]
+Modules = tuple[Mapping[str, str], str, Mapping[str, str]]
 
 ACTIVATIONS = {"gelu": "gelu", "gelu_new": "gelu_tanh", "gelu_pytorch_tanh": "gelu_tanh", "relu": "relu"}
 ACTIVATIONS |= {"gelu_tanh": "gelu_tanh", "silu": "silu", "swish": "silu"}
@@ -90,6 +93,8 @@ class Architecture(NamedTuple):
         has_own_code: Whether checkpoints name Python code in `auto_map` that transformers has since built in.
         needs_prefix_space: Whether a new tagger's tokenizer must put a space before the first word.
         encoder_class: The class of a language model without its output layer, if that is not the usual name.
+        generator_classes: For an encoder-decoder model, a regular expression of the classes that generate text.
+        sequence_classifier: The family of an encoder-decoder model's checkpoints that classify texts, if any.
     """
 
     model_class: str
@@ -108,6 +113,8 @@ class Architecture(NamedTuple):
     has_own_code: bool = False
     needs_prefix_space: bool = False
     encoder_class: str = ""
+    generator_classes: str = ""
+    sequence_classifier: Any = None
 
 
 def require_supported_options(config: Config, **supported: Any) -> None:
@@ -185,3 +192,20 @@ def map_transformer(
             shares = (net.heads, *[net.key_heads or net.heads] * 2) if len(tensors) == 3 else ()
             mappings.append(TensorMapping(name, tensors, (1, 0) if name.endswith("/W") else None, shares=shares))
     return mappings
+
+
+def map_encoder_decoder(net: Any, encoder: Modules, decoder: Modules, in_shape: Shape = (1,)) -> list[TensorMapping]:
+    """Map both halves of an encoder-decoder model, each by the `modules`, `stack` and `block` of `map_transformer`.
+
+    `in_shape` is any shape of a sample that the encoder accepts.
+    """
+    inner = map_transformer(net.encoder, *encoder, in_shape)
+    return map_transformer(net, *decoder) + [each._replace(parameter=f"encoder/{each.parameter}") for each in inner]
+
+
+def merge_tied_embeddings(tensors: dict[str, Array], name: str) -> None:
+    """Keep the embeddings of the encoder and the decoder only as `name`, in place. Raise ValueError if they differ."""
+    for alias in [each for each in tensors if each.endswith("coder.embed_tokens.weight")]:
+        table = tensors.pop(alias)
+        if not np.array_equal(table, tensors.setdefault(name, table)):
+            raise InvalidValueError(f"{alias} must equal the shared embeddings, but differs. Choose another model")

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -38,6 +39,7 @@ class ChatFormat(SharedDefinition):
         stops: IDs of the tokens that end an answer.
         is_verbatim: Whether a prompt that already contains the template's markup is treated as ordinary text.
         reads_whole_text: Whether the answers are marked in the text of a whole chat, instead of being added to prompts.
+        notices: Counts the prompts that encoding has changed, by the text of a warning.
     """
 
     definition: str = field(repr=False)
@@ -46,6 +48,7 @@ class ChatFormat(SharedDefinition):
     stops: tuple[int, ...]
     is_verbatim: bool = field(default=False, kw_only=True)
     reads_whole_text: bool = field(default=False, kw_only=True)
+    notices: Counter[str] = field(default_factory=Counter, kw_only=True, compare=False)
 
     def encode_prompt(self, messages: Sequence[Message]) -> list[int]:
         """Return the token IDs of a chat up to the start of the next answer."""

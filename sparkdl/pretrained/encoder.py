@@ -27,15 +27,18 @@ from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.nn import codec
 from sparkdl.nn.layers.decoder import TextDecoder
+from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.preparation import Preparation
+from sparkdl.nn.search import Search
 from sparkdl.nn.small_jobs import SMALL_REQUEST_WORK, count_small_rows
 from sparkdl.nn.transforms.fold import fuse_sublayers
 from sparkdl.nn.transforms.quantize import choose_matrix_types, quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained import heads
-from sparkdl.pretrained._chat_config import build_chat_format
+from sparkdl.pretrained._chat_config import GENERATION_CONFIG, build_chat_format
+from sparkdl.pretrained._generation_config import read_search
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, ROUND_OFFSET, describe_stretching
 from sparkdl.pretrained._sentence_config import SENTENCE_CONFIG, build_head, build_output_arguments, name_prompts
@@ -44,6 +47,7 @@ from sparkdl.pretrained.architectures import TensorMapping
 from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
 from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.images import ImageProcessor, describe_processor
+from sparkdl.pretrained.plain_format import build_plain_format
 from sparkdl.pretrained.registry import get_family
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
@@ -118,7 +122,24 @@ class Encoder:
     def in_shape(self) -> Shape:
         """Shape of one sample of the network's input."""
         processor = self.processor
-        return (processor.max_length,) if isinstance(processor, Tokenizer) else (processor.size, processor.size, 3)
+        if not isinstance(processor, Tokenizer):
+            return (processor.size, processor.size, 3)
+        return (processor.max_length + (self.net.max_answer_tokens if isinstance(self.net, EncoderDecoder) else 0),)
+
+    @property
+    def is_encoder_decoder(self) -> bool:
+        """Whether the network generates text with an encoder and a decoder.
+
+        :meta private:
+        """
+        return isinstance(self.net, EncoderDecoder)
+
+    def build_search(self, **overrides: Any) -> Search:
+        """Return the generation settings of an encoder-decoder model, with the `overrides` that are not None.
+
+        :meta private:
+        """
+        return read_search(self.configs[GENERATION_CONFIG], **overrides)
 
     @property
     def dim(self) -> int:
@@ -141,7 +162,10 @@ class Encoder:
 
         :meta private:
         """
-        return build_chat_format(cast(Tokenizer, self.processor).definition, self.configs)
+        tokenizer = cast(Tokenizer, self.processor)
+        if isinstance(self.net, EncoderDecoder):
+            return build_plain_format(tokenizer, self.configs, self.net.max_answer_tokens)
+        return build_chat_format(tokenizer.definition, self.configs)
 
     @cached_property
     def _packed_weights(self) -> PackedWeights:

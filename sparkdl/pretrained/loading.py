@@ -21,10 +21,13 @@ from sparkdl._base.resources import available_memory
 from sparkdl._base.text import format_names
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.decoder import TextDecoder
+from sparkdl.nn.layers.encoder_decoder import EncoderDecoder, EncoderDecoderPooler
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
+from sparkdl.nn.layers.text_readers import TOKEN_TABLE
 from sparkdl.pretrained import _sentence_config, heads, timm
 from sparkdl.pretrained._advice import advise
-from sparkdl.pretrained._chat_config import read_chat_files
+from sparkdl.pretrained._chat_config import GENERATION_CONFIG, read_chat_files
+from sparkdl.pretrained._generation_config import read_generation_config
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import (
@@ -38,7 +41,7 @@ from sparkdl.pretrained.adapters import describe_adapted_model, merge_adapter
 from sparkdl.pretrained.architectures import Architecture
 from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.encoder import Encoder
-from sparkdl.pretrained.families.llama import EMBEDDINGS, OUTPUTS
+from sparkdl.pretrained.families.llama import OUTPUTS
 from sparkdl.pretrained.registry import ENCODER_SUFFIX, FAMILIES, check_config, get_family
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
@@ -154,6 +157,10 @@ def _load_encoder(
         return _load_language_model(source, configs, body, max_length)
     if isinstance(body, TextDecoder):
         raise InvalidValueError("it is a language model. Pass it to sparkdl.fit as the network, or to from_pretrained")
+    if isinstance(body, EncoderDecoderPooler) and head == "words":
+        raise InvalidValueError(
+            "an encoder-decoder model can classify texts, but not words. Choose a model such as BERT"
+        )
     if layout := heads.get_layout(configs[CONFIG], head):
         body = heads.add_head(body, layout)
     elif head not in ("", "texts"):
@@ -191,9 +198,11 @@ def _load_encoder(
 def _load_language_model(
     source: ModelSource, configs: dict[str, Any], net: TextDecoder, max_length: int | None
 ) -> Encoder:
-    max_length = max_length or min(CHAT_LENGTH, net.positions)
-    if max_length > net.positions:
-        raise InvalidValueError(f"max_length must be at most the model's {net.positions} positions; got {max_length}")
+    family = get_family(configs[CONFIG])
+    positions = net.positions - getattr(net, "first_position", 0)
+    max_length = max_length or min(CHAT_LENGTH, positions)
+    if max_length > positions:
+        raise InvalidValueError(f"max_length must be at most the model's {positions} positions; got {max_length}")
     nbytes = 4 * sum(math.prod(spec.shape) for spec in net.declare_params((max_length,)).values())
     with suppress(OSError):  # the platform does not report free memory
         if WEIGHT_COPIES * nbytes > (free := available_memory()):
@@ -201,16 +210,26 @@ def _load_language_model(
                 f"Loading {source.name!r} needs {format_bytes(WEIGHT_COPIES * nbytes)} of memory on the driver, but "
                 f"{format_bytes(free)} is available. Raise spark.driver.memoryOverhead, or choose a smaller model."
             )
-    definition, chat_configs = read_chat_files(source, configs[CONFIG])
-    definition = fit_to_embeddings(definition, net.vocabulary)
-    tensors = source.read_weights()
-    if net.tied and EMBEDDINGS in tensors:  # an adapter may change only one of the two
-        tensors.setdefault(OUTPUTS, tensors[EMBEDDINGS])
-    merge_adapter(source, tensors)
-    if net.tied and EMBEDDINGS in tensors and not np.array_equal(tensors[OUTPUTS], tensors[EMBEDDINGS]):
+    if isinstance(net, EncoderDecoder):
+        configs[GENERATION_CONFIG] = read_generation_config(source, configs[CONFIG])
+        net = replace(net, start_token=configs[GENERATION_CONFIG].get("decoder_start_token_id", net.start_token))
+        tokenizer = _read_tokenizer(source, configs, positions, max_length, ANSWERS)
+    else:
+        definition, chat_configs = read_chat_files(source, configs[CONFIG])
+        configs |= chat_configs
+        tokenizer = Tokenizer(definition, max_length)
+    tokenizer = replace(tokenizer, definition=fit_to_embeddings(tokenizer.definition, net.vocabulary))
+    tensors = {family.rename(name): value for name, value in source.read_weights().items()}
+    if family.adapt_tensors:
+        family.adapt_tensors(configs[CONFIG], tensors, max_length)
+    (table,) = next(each.sources for each in family.build(configs[CONFIG])[1] if each.parameter == TOKEN_TABLE)
+    if net.tied and table in tensors:  # an adapter may change only one of the two
+        tensors.setdefault(OUTPUTS, tensors[table])
+    merge_adapter(source, tensors, family.rename)
+    if net.tied and table in tensors and not np.array_equal(tensors[OUTPUTS], tensors[table]):
         configs[CONFIG]["tie_word_embeddings"] = False
         net = replace(net, tied=False)
-    encoder = Encoder(source.name, "", net, Tokenizer(definition, max_length), configs | chat_configs, head=ANSWERS)
+    encoder = Encoder(source.name, "", net, tokenizer, configs, head=ANSWERS)
     weights = from_transformers(tensors, encoder.tensor_mappings, net.declare_params((max_length,)))
     _check_unused_tensors(source, encoder, [name for name in tensors if name != OUTPUTS])
     return replace(encoder, revision=source.revision, weights=weights)

@@ -53,13 +53,20 @@ _MODULES = [
     importlib.import_module(f"{families.__name__}.{each.name}") for each in pkgutil.iter_modules(families.__path__)
 ]
 ARCHITECTURES: dict[str, Architecture] = {each.ARCHITECTURE.model_type: each.ARCHITECTURE for each in _MODULES}
-_ENCODERS = [_derive_encoder(family) for family in ARCHITECTURES.values() if family.modality == "chat"]
-FAMILIES = ARCHITECTURES | {family.model_type: family for family in _ENCODERS}
+_DERIVED = [
+    family.sequence_classifier if family.generator_classes else _derive_encoder(family)
+    for family in ARCHITECTURES.values()
+    if family.modality == "chat"
+]
+FAMILIES = ARCHITECTURES | {family.model_type: family for family in _DERIVED if family}
 
 
 def get_family(config: Config) -> Architecture:
     """Return the family of a supported config.json. A language model without its output layer is an encoder."""
     family = ARCHITECTURES[config["model_type"]]
+    if family.generator_classes:
+        classifies = "SequenceClassification" in str(config.get("architectures"))
+        return (classifies and family.sequence_classifier) or family
     if family.modality == "chat" and any(name.endswith("Model") for name in config.get("architectures") or ()):
         return FAMILIES[family.model_type + ENCODER_SUFFIX]
     return family
@@ -75,10 +82,10 @@ def check_config(config: Config) -> None:
         raise InvalidValueError("the model needs its own Python code (auto_map), which is never run")
     if family.modality == "chat":
         require_supported_options(config, use_bidirectional_attention=False)
-        if others := [name for name in config.get("architectures") or () if not name.endswith("ForCausalLM")]:
-            raise InvalidValueError(
-                f"a model of type {family.model_type} must generate text or embeddings; got a {others[0]}"
-            )
+        pattern = f"({family.generator_classes or 'ForCausalLM'})$"
+        if others := [name for name in config.get("architectures") or () if not re.search(pattern, name)]:
+            outputs = "text" if family.generator_classes else "text or embeddings"
+            raise InvalidValueError(f"a model of type {family.model_type} must generate {outputs}; got a {others[0]}")
     family.build(config)
     for key, value in config.items() if family.is_strict else ():
         if value and ARITHMETIC.search(key) and not re.fullmatch(family.settings, key):

@@ -19,10 +19,11 @@ from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import set_generation_options
 from sparkdl.errors import ConfigError
-from sparkdl.nn.generation import generate_tokens
+from sparkdl.nn.generation import create_generators, generate_tokens
 from sparkdl.nn.layer import Params
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
+from sparkdl.nn.search import search_texts
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
@@ -155,9 +156,13 @@ class AnswerDecoder(Decoder):
         prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
         stops = kind.get_encoder().chat_format.stops
         copies = [self.copies[row] for row in rows] if self.copies else None
-        answers = generate_tokens(
-            decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed, copies=copies
-        )
+        if isinstance(decoder, nn.EncoderDecoder):
+            rngs = create_generators(prompts, kind.seed, copies) if kind.temperature else []
+            answers = search_texts(decoder, p, x[rows], kind.build_search(), rngs)
+        else:
+            answers = generate_tokens(
+                decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed, copies=copies
+            )
         z = np.full((len(x), max(map(len, answers), default=1)), np.nan)
         for row, tokens in zip(rows, answers, strict=True):
             z[row] = 0

@@ -111,6 +111,7 @@ class DecoderPass(TransformerPass):
     """Runs a decoder on the samples `x`. Only attention sees the copies of their common prefix."""
 
     net: TextDecoder
+    shares_prefix = True
 
     def __init__(self, net: TextDecoder, x: Array, ctx: Ctx, first_positions: Array | int = 0) -> None:
         super().__init__(net, np.count_nonzero(x, axis=1), ctx)
@@ -118,7 +119,7 @@ class DecoderPass(TransformerPass):
         ids = x[samples, steps].astype(np.intp)
         answers = np.flatnonzero((ids < 0) & (steps > 0))
         common = np.logical_and.accumulate(((x == x[0]) & (x > 0)).all(axis=0)).sum()
-        self.prefix = max(0, int(common) - 1)  # the last common token may predict an answer
+        self.prefix = max(0, int(common) - 1) * self.shares_prefix  # the last common token may predict an answer
         is_own = (samples == 0) | (steps >= self.prefix)
         self.own = np.flatnonzero(is_own)  # the tokens that are computed
         self.sources = np.where(is_own, np.cumsum(is_own) - 1, steps)  # each token's row among those
@@ -126,6 +127,7 @@ class DecoderPass(TransformerPass):
         self.targets = -ids[answers] - 1
         self.outputs = samples[answers], steps[answers]
         self.positions = (steps + first_positions)[is_own]
+        self.owners = samples[is_own]
 
     def locate_outputs(self, rows: Array) -> tuple[Array, ...]:
         return rows[self.outputs[0]], self.outputs[1]

@@ -5,12 +5,13 @@ The tokens are the rows of an array (T, heads + 2 key_heads, d), which holds the
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from sparkdl._base.typing import Array
 from sparkdl.nn.layers.transformer_options import TransformerOptions
@@ -19,19 +20,20 @@ from sparkdl.ops.disentangled import disentangled_attention, disentangled_attent
 from sparkdl.ops.scratch import allocate_aligned
 
 RELATIVE_BUCKETS = 32
+RELATIVE_DISTANCE = 128  # from which all distances share a bucket
 MAX_WHOLE_TOKENS = 8192  # a longer sequence attends in blocks of queries, which bounds the memory of its scores
 MAX_KEPT_KEYS = 1024  # with more keys per query, the backward pass computes the weights again, head by head
 
 
 class PackedAttention:
-    """Causal or bidirectional attention of sequences whose `lengths` are sorted, with an optional window."""
+    """Causal or bidirectional attention with an optional window. Adjacent sequences of equal `lengths` form a group."""
 
     def __init__(self, net: TransformerOptions, lengths: Array, for_backward: bool) -> None:
         self.net = net
         self.for_backward = for_backward
-        self.groups = sorted(Counter(lengths.tolist()).items())  # each length, and its number of sequences
+        self.groups = [(length, len(list(run))) for length, run in itertools.groupby(lengths.tolist())]
         self.tokens = int(lengths.sum())
-        self.longest = int(lengths[-1])
+        self.longest = int(lengths.max())
 
     def split_kinds(self, heads: Array) -> list[Array]:
         """Return views of the queries, the keys and the values."""
@@ -96,29 +98,44 @@ class PackedAttention:
 
 
 class BiasedAttention(PackedAttention):
-    """MPNet's attention, which adds `bias` (heads, T, T) to the scores. `dbias`, if set, accumulates its gradient."""
+    """The attention of T5 and MPNet, which adds a bias for each head and distance to the scores.
+
+    `bias` (heads, 2 longest - 1) follows the distances of `bucket_distances`. `dbias`, if set, sums its gradient.
+    """
 
     bias: Array
     dbias: Array | None = None
 
     def bucket_distances(self) -> Array:
-        """Return the row of the relative bias table for each query and key of the longest sequence.
-
-        Each direction has 16 buckets: one for each distance below 8, then two for each doubling of the distance.
-        """
-        offset = np.arange(self.longest) - np.arange(self.longest)[:, None]
-        far = 1 + np.frexp(offset**2)[1]  # 8 + floor(2 log2(distance / 8)), without rounding errors
-        return np.asarray(np.where(abs(offset) < 8, abs(offset), np.minimum(far, 15)) + 16 * (offset > 0))
+        """Return the row of the bias table for each distance from a key to a query, in ascending order of distance."""
+        return bucket_relative_distances(np.arange(1 - self.longest, self.longest), self.net.causal)
 
     def _attend(self, window: int, *group: Array) -> Any:
         q, k, v, out = group
-        return ops.biased_attention(q, k, v, self.bias, out)
+        length = q.shape[2]
+        by_key = sliding_window_view(self.bias, length, axis=1)[:, self.longest - length : self.longest][:, ::-1]
+        bias = by_key.swapaxes(1, 2)
+        return ops.attention(q, k, v, None, self.net.causal, out, for_backward=self.for_backward, bias=bias)
 
     def _backprop(self, window: int, P: Any, *group: Array) -> None:
         q, k, v, dy, dq, dk, dv = group
-        ops.attention_grad(q, k, v, P, dy, dq, dk, dv)
+        ops.attention_grad(q, k, v, P, dy, dq, dk, dv, causal=self.net.causal)
         if self.dbias is not None:
-            self.dbias[:, : q.shape[2], : q.shape[2]] += ops.compute_bias_grad(v, P, dy).sum(axis=0)
+            for key, dscores in enumerate(ops.compute_bias_grad(v, P, dy).sum(axis=0).transpose(2, 0, 1)):
+                self.dbias[:, self.longest - 1 - key :][:, : q.shape[2]] += dscores
+
+
+def bucket_relative_distances(distances: Array, causal: bool) -> Array:
+    """Return the row of the relative bias table for each distance, which is a query's position minus a key's.
+
+    Half of a direction's buckets hold one distance each. The others are spaced logarithmically up to a distance of 128.
+    """
+    buckets = RELATIVE_BUCKETS if causal else RELATIVE_BUCKETS // 2
+    exact = buckets // 2
+    growth = np.log(np.maximum(abs(distances), exact) / exact) / math.log(RELATIVE_DISTANCE / exact)
+    far = exact + (growth * exact + 1e-9).astype(np.intp)  # a whole number must not round down
+    near = np.minimum(abs(distances), far.clip(max=buckets - 1))
+    return np.asarray(near if causal else near + buckets * (distances < 0))
 
 
 class DisentangledAttention(PackedAttention):
@@ -156,6 +173,6 @@ class DisentangledAttention(PackedAttention):
 
 
 def start_attention(net: TransformerOptions, lengths: Array, for_backward: bool) -> PackedAttention:
-    """Return the attention of a transformer for sequences of these sorted lengths."""
+    """Return the attention of a transformer for sequences of these lengths."""
     relative = BiasedAttention if net.relative_bias else DisentangledAttention if net.distance_buckets else None
     return (relative or PackedAttention)(net, lengths, for_backward)

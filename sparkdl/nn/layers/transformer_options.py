@@ -39,7 +39,7 @@ class TransformerOptions(Layer):
         lora_rank: If positive, each weight W of the blocks acts as `W + 2 A B`, with adapters of this rank (Hu et al.
             2021, arXiv:2106.09685). B starts at zero.
         relative_bias: Whether all blocks add a learned bias for each head and token distance to their attention
-            scores, as in MPNet (Song et al. 2020, arXiv:2004.09297).
+            scores, as in T5 and MPNet (Raffel et al. 2020, arXiv:1910.10683).
         prompt_tokens: Number of leading tokens that pooling ignores. The last token is never ignored.
         head: A layer that transforms the pooled vector, before it is normalized.
         output_dim: If positive, the number of leading outputs to keep, after normalization.
@@ -133,8 +133,9 @@ class TransformerOptions(Layer):
         can_rotate = not size % 2 and 2 * len(self.rotary_factors) <= size
         rule = "a rotated head must have an even size, and at least two features per rotary factor"
         self._require(can_rotate or not self.is_rotary, rule, "width heads head_size rotary_factors")
-        kinds = [self.relative_bias, self.distance_buckets, self.causal or self.windows or self.is_rotary]
-        rule = "relative_bias and distance_buckets must not be combined with each other, masks or rotation"
+        is_masked = self.windows or (self.causal and not self.relative_bias)
+        kinds = [self.relative_bias, self.distance_buckets, is_masked or self.is_rotary]
+        rule = "relative_bias and distance_buckets exclude each other, windows and rotation, and the latter also causal"
         self._require(sum(map(bool, kinds)) <= 1, rule, "relative_bias distance_buckets causal windows rotary_base")
         self._require(self.pre_norm or not self.embedding_norm, "embedding_norm needs pre_norm", "pre_norm")
 

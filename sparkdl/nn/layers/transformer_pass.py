@@ -42,6 +42,7 @@ class TransformerPass:
         self.net, self.lengths, self.ctx = net, lengths, ctx
         self.starts = np.cumsum(lengths) - lengths
         self.positions = np.arange(lengths.sum()) - np.repeat(self.starts, lengths)  # of the tokens that are computed
+        self.owners = np.repeat(np.arange(len(lengths)), lengths)  # the sequence of each of those tokens
         self.attention = start_attention(net, lengths, ctx.keep)
         self.norm = net.norm_layer
         self.dropout = Dropout(net.dropout)
@@ -66,6 +67,7 @@ class TransformerPass:
             block = p[f"block_{i}"]
             y = self._apply_attention(block, self._normalize(block, "norm1", h, self.net.pre_norm), i)
             h = self._add_residual(block, "norm1", y, h[self._list_kept_tokens(i)])
+            h = self._apply_cross_attention(block, h)
             y = self._apply_mlp(block, self._normalize(block, "norm2", h, self.net.pre_norm))
             h = self._add_residual(block, "norm2", y, h)
         return self._apply_head(p, self._pool_tokens(self._normalize(p, "norm", h, self.net.pre_norm)))
@@ -83,6 +85,7 @@ class TransformerPass:
             d, skip = self._backprop_residual(block, "norm2", d, grads)
             d = self._backprop_norm(block, "norm2", self._backprop_mlp(block, d, grads), grads, pre_norm)
             d += skip
+            d = self._backprop_cross_attention(block, d, grads)
             d, skip = self._backprop_residual(block, "norm1", d, grads)
             is_last = i == lowest and not (pre_norm and "norm1" in block and needs_gradient(grads, "norm1"))
             d = self._backprop_attention(block, d, grads, i, needs_dx=not is_last)
@@ -99,24 +102,30 @@ class TransformerPass:
         self._backprop_distances(p, g)
         return _scale(d, self.net.embedding_scale)
 
+    def _apply_cross_attention(self, p: Params, h: Array) -> Array:
+        """Apply the sublayer that attends to an encoder's outputs, with its residual. This transformer has none."""
+        return h
+
+    def _backprop_cross_attention(self, p: Params, d: Array, g: Grads) -> Array:
+        return d
+
     def _embed_distances(self, p: Params) -> None:
         """Look up the relative position biases or embeddings, which all blocks share."""
         if isinstance(attention := self.attention, BiasedAttention):
-            attention.bias = np.asarray(p["relative_bias"]).T[:, attention.bucket_distances()]
+            attention.bias = np.asarray(p["relative_bias"]).T.take(attention.bucket_distances(), axis=1)
         elif isinstance(attention, DisentangledAttention):
             self.distances = self._normalize(p, "distance_norm", p["distances"][attention.bucket_distances()])
 
     def _zero_distance_gradients(self, g: Grads, dtype: np.dtype[Any]) -> None:
         longest = self.attention.longest
         if isinstance(self.attention, BiasedAttention) and needs_gradient(g, "relative_bias"):
-            self.attention.dbias = np.zeros((self.net.heads, longest, longest), dtype)
+            self.attention.dbias = np.zeros((self.net.heads, 2 * longest - 1), dtype)
         elif self.net.distance_buckets:
             self.distances = np.zeros((2 * longest - 1, self.net.width), dtype)
 
     def _backprop_distances(self, p: Params, g: Grads) -> None:
         if isinstance(attention := self.attention, BiasedAttention) and attention.dbias is not None:
-            dbias = attention.dbias.reshape(self.net.heads, -1).T
-            embed_grad(g["relative_bias"], attention.bucket_distances().ravel(), dbias)
+            embed_grad(g["relative_bias"], attention.bucket_distances(), attention.dbias.T)
         elif isinstance(attention, DisentangledAttention):
             d = self._backprop_norm(p, "distance_norm", cast(Array, self.distances), g)
             embed_grad(g["distances"], attention.bucket_distances(), d)
@@ -149,13 +158,16 @@ class TransformerPass:
     def _apply_dropout(self, h: Array) -> Array:
         if len(self.streams) <= 1:
             return self._apply_layer(self.dropout, {}, h)
-        # The last block may keep only one token of each sequence.
-        counts = self.lengths if len(h) > len(self.lengths) else np.ones_like(self.lengths)
-        sequences = zip(counts.tolist(), self.streams, strict=True)
+        sequences = zip(self._count_rows(h).tolist(), self.streams, strict=True)
         masks = [draw_dropout_mask(self.dropout.rate, (count, h.shape[1]), ctx) for count, ctx in sequences]
         kept = np.concatenate(cast(list[Array], masks))
         self._save_for_backward(kept)
         return apply_dropout(h, kept, self.dropout.rate)
+
+    def _count_rows(self, h: Array) -> Array:
+        """Return each sequence's number of rows in `h`, which holds all tokens or those that the last block keeps."""
+        kept = slice(None) if len(h) == len(self.owners) else self._list_kept_tokens(self.net.depth - 1)
+        return np.bincount(self.owners[kept], minlength=len(self.lengths))
 
     def _save_for_backward(self, cache: Any) -> None:
         if self.ctx.keep:

@@ -76,7 +76,9 @@ def attention(
     addends = q[:0]
     if bias is not None:
         matrices = np.broadcast_to(bias, (*bias.shape[:-2], q.shape[2], keys)).swapaxes(-1, -2)
-        addends = np.broadcast_to(np.ascontiguousarray(matrices, q.dtype), (n, *transposed.shape[1:]))
+        if matrices.dtype != q.dtype or matrices.strides[-1] != q.itemsize:
+            matrices = np.ascontiguousarray(matrices, q.dtype)
+        addends = np.broadcast_to(matrices, (n, *transposed.shape[1:]))
     attend(q, k, v, addends, visible, limits, *blocking, 1 / math.sqrt(d), transposed, out, *scratch)
     return transposed.swapaxes(2, 3)
 

@@ -16,7 +16,6 @@ from sparkdl.pretrained.architectures import (
 )
 
 SETTINGS = "hidden_act|head_dim|rms_norm_eps|rope_(theta|scaling|parameters)|partial_rotary_factor|is_causal"
-EMBEDDINGS = "model.embed_tokens.weight"
 OUTPUTS = "lm_head.weight"
 MODULES = {"tokens": "model.embed_tokens", "norm": "model.norm", "head": "lm_head"}
 BLOCK = {

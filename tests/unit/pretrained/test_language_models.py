@@ -254,7 +254,7 @@ def test_sampling_follows_the_temperature_and_the_seed(untuned, tmp_path):
 
 def test_draws_have_the_tempered_probabilities():
     rng = np.random.default_rng(0)
-    draws = [generation._choose_token(np.log([0.8, 0.2]), 2.0, rng) for _ in range(3000)]
+    draws = [generation.choose_token(np.log([0.8, 0.2]), 2.0, rng) for _ in range(3000)]
     assert np.mean(draws) == pytest.approx(1 / 3, abs=0.03)
 
 

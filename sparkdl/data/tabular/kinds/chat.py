@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultInt, check_choice
+from sparkdl._base.fields import COUNT, NATURAL, check_choice
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
@@ -18,16 +18,16 @@ from sparkdl.data.shards.hashing import hash_column
 from sparkdl.data.stats.invalid_rows import NOT_A_CHAT, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
-from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, PretrainedKind
+from sparkdl.data.tabular.kinds.generating import GENERATION_OPTIONS, GeneratingKind
+from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder
 from sparkdl.data.text.values import Payloads
-from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.errors import DataError
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.chat import ChatFormat
 
 NO_TOKENS = np.empty(0, np.int32)
 CHECKED_ROWS = 4  # of each batch, on which the template is checked
-GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed")
 MAX_ODD_SHARE = 0.01  # of the rows, which a fit may skip or learn with a second answer
 QUOTED_CHAT = 'a prompt that quotes a transcript is read as it is written, unless prompt_format is "chat".'
 TOO_LONG = "the chat has over {:,} tokens (max_length), and {}."
@@ -40,7 +40,7 @@ SECOND_ANSWER = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Chat(PretrainedKind):
+class Chat(GeneratingKind):
     """Prompts as strings, or chats as lists of messages with "role" and "content", for a language model.
 
     A fit gives this kind to the feature of the task "generation". In training, the label is the answer to the last
@@ -55,8 +55,12 @@ class Chat(PretrainedKind):
     such as "</think>", is removed from predictions. Tokens follow `tokenizer.json`. For SmolLM2, transformers 5.27
     deviates from that file where whitespace precedes a digit.
 
+    An encoder-decoder model, such as T5, has no template. It reads a string as it is written, and joins messages by
+    blank lines. Its `max_length` applies to the prompt, which is truncated with a warning. The kind also has the other
+    arguments of `TrainedModel.with_generation`, and such a model's own generation settings fill the omitted ones.
+
     Args:
-        encoder: Hugging Face name or folder of a language model with a chat template.
+        encoder: Hugging Face name or folder of a language model with a chat template, or of an encoder-decoder model.
         tune: Always "lora".
         revision: Branch, tag or commit of the model. Defaults to the latest.
         head: Always true, because the model is the network.
@@ -79,9 +83,6 @@ class Chat(PretrainedKind):
     head: bool = True
     max_length: int = field(default=0, metadata=NATURAL)
     lora_rank: int = field(default=8, metadata=COUNT)
-    max_new_tokens: int = field(default=OverridableDefaultInt(256), metadata=COUNT)
-    temperature: float = 0.0
-    seed: int = field(default=0, metadata=NATURAL)
     joined: tuple[str, ...] = ()
     prompt_format: Literal["auto", "text", "chat"] = "auto"
 
@@ -92,8 +93,6 @@ class Chat(PretrainedKind):
         object.__setattr__(self, "joined", tuple(self.joined))
         super().__post_init__()
         check_choice("Chat", "prompt_format", self.prompt_format, ("auto", "text", "chat"))
-        if not 0 <= self.temperature < np.inf:
-            raise InvalidValueError(f"temperature must be finite and at least 0; got {self.temperature}. 0 is greedy.")
 
     def _get_load_options(self) -> dict[str, Any]:
         return {"max_length": self.max_length or None, "head": "answers"}
@@ -133,6 +132,8 @@ class Chat(PretrainedKind):
 
     def _is_verbatim(self, name: str, value: Any, has_label: bool = True) -> bool:
         """Return whether a row's strings are read as plain text, even if they look like literals of chat messages."""
+        if self.get_encoder().is_encoder_decoder:
+            return self.prompt_format != "chat"
         if self.prompt_format != "auto" or name.lower() in CHAT_NAMES or not has_label:
             return self.prompt_format == "text"
         prompt = value[name] if self.joined else value
@@ -197,12 +198,12 @@ class Chat(PretrainedKind):
         self, name: str, values: pa.Array, answers: list[list[Any]] | None, problems: InvalidRowCollector
     ) -> Iterator[Array]:
         """Yield the input of `TextDecoder` for each row: an example if there are `answers`, and otherwise a prompt."""
-        chat_format = self._get_chat_format()
+        chat_format = replace(self._get_chat_format(), notices=problems.truncated)
         (limit,) = self.get_encoder().in_shape
         for row, value in enumerate(values.to_pylist()):
             ids = NO_TOKENS
             is_verbatim = self._is_verbatim(name, value, answers is None or bool(answers[row]))
-            if is_verbatim and self.prompt_format == "auto" and answers is None:
+            if is_verbatim and self.prompt_format == "auto" and answers is None and chat_format.template:
                 problems.truncated[QUOTED_CHAT] += 1
             try:
                 if answers is not None:

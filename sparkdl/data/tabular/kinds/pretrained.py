@@ -438,7 +438,9 @@ class PretrainedFeatureEncoder(Feature):
         if isinstance(self.kind, Text) and self.kind.is_fine_tuned:
             return encoder.with_max_length(self.shape[0])
         if self.kind.modality == "chat":
-            return replace(encoder, processor=replace(cast("Tokenizer", encoder.processor), max_length=self.shape[0]))
+            tokenizer = cast("Tokenizer", encoder.processor)
+            answer_room = encoder.in_shape[0] - tokenizer.max_length
+            return replace(encoder, processor=replace(tokenizer, max_length=self.shape[0] - answer_room))
         if not isinstance(encoder.processor, ImageProcessor):
             return encoder
         stored = self.image_processor

@@ -1,0 +1,68 @@
+"""The options that the column kinds of all models that generate text share."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal, Self
+
+from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultFloat, OverridableDefaultInt, check_choice
+from sparkdl._base.omissions import apply_defaults
+from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
+from sparkdl.errors import ConfigError, InvalidValueError
+
+if TYPE_CHECKING:
+    from sparkdl.nn.search import Search
+    from sparkdl.pretrained import Encoder
+
+SEARCH_OPTIONS = (
+    *("num_beams", "length_penalty", "early_stopping"),
+    *("min_new_tokens", "no_repeat_ngram_size", "repetition_penalty"),
+)
+GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed", *SEARCH_OPTIONS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class GeneratingKind(PretrainedKind):
+    """Base class of the kinds that have the options of `TrainedModel.with_generation`. None keeps the model's own."""
+
+    max_new_tokens: int = field(default=OverridableDefaultInt(256), metadata=COUNT)
+    temperature: float = OverridableDefaultFloat(0.0)
+    seed: int = field(default=0, metadata=NATURAL)
+    num_beams: int | None = field(default=None, metadata=COUNT)
+    length_penalty: float | None = None
+    early_stopping: bool | Literal["never"] | None = None
+    min_new_tokens: int | None = field(default=None, metadata=NATURAL)
+    no_repeat_ngram_size: int | None = field(default=None, metadata=NATURAL)
+    repetition_penalty: float | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_choice(type(self).__name__, "early_stopping", self.early_stopping, (None, False, True, "never"))
+        if not 0 <= self.temperature < math.inf:
+            raise InvalidValueError(f"temperature must be finite and at least 0; got {self.temperature}. 0 is greedy.")
+        for name, lowest in (("length_penalty", -math.inf), ("repetition_penalty", 0)):
+            if (value := getattr(self, name)) is not None and not lowest < value < math.inf:
+                raise InvalidValueError(f"{name} must be finite and above {lowest}; got {value}. The usual value is 1.")
+
+    def with_encoder(self, encoder: Encoder) -> Self:
+        """Return a copy with the loaded model, whose generation settings fill the omitted length and temperature."""
+        if not encoder.is_encoder_decoder:
+            if given := [name for name in SEARCH_OPTIONS if getattr(self, name) is not None]:
+                raise ConfigError(
+                    f"{given[0]} needs an encoder-decoder model, such as T5 or BART; got {self.encoder!r}. Omit it."
+                )
+            return super().with_encoder(encoder)
+        own = encoder.build_search()
+        filled = apply_defaults(self, max_new_tokens=own.max_new_tokens, temperature=own.temperature)
+        kind: Self = PretrainedKind.with_encoder(filled, encoder)
+        kind.build_search()  # checks the combination
+        return kind
+
+    def build_search(self) -> Search:
+        """Return the search of an encoder-decoder model: its own settings, changed by the options of this kind.
+
+        :meta private:
+        """
+        options = {name: getattr(self, name) for name in GENERATION_OPTIONS if name != "seed"}
+        return self.get_encoder().build_search(**options)

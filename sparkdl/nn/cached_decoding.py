@@ -1,0 +1,149 @@
+"""The steps of an `EncoderDecoder` in generation, with caches of the keys and values of both attentions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from sparkdl._base.typing import Array
+from sparkdl.nn.generation import CACHE_GROWTH, CACHE_VALUES, iter_batches
+from sparkdl.nn.layer import Ctx, Params
+from sparkdl.nn.layers.encoder_decoder import CrossAttentionPass, EncoderDecoder
+from sparkdl.nn.layers.packed_attention import bucket_relative_distances
+from sparkdl.ops.cached_attention import attend_to_cache
+from sparkdl.ops.int8 import Int8Matrix, apply_linear
+
+# The int8 output layer of each quantized model, which stores only the float embeddings. The key is one of its matrices.
+_OUTPUT_LAYERS = WeakKeyDictionary[Int8Matrix, Int8Matrix]()
+
+
+@dataclass(frozen=True)
+class Memory:
+    """The encoder's outputs for a batch of rows, as the keys and the values of the decoder's cross-attention.
+
+    Attributes:
+        net: The model.
+        p: Its parameters.
+        caches: Each block's keys and values (2, S, heads, d) of all rows.
+        starts: Each row's first slot in the caches.
+        counts: Each row's number of slots.
+    """
+
+    net: EncoderDecoder
+    p: Params
+    caches: list[Array]
+    starts: Array
+    counts: Array
+
+    def select(self, rows: Any) -> Memory:
+        """Return the memory of some rows, which shares the caches."""
+        return replace(self, starts=self.starts[rows], counts=self.counts[rows])
+
+    def compute_logits(self, prompts: Array) -> Array:
+        """Return the logits (N, V) of the token that follows each row's decoder prompt (N, P)."""
+        return Decoding(self, prompts, 1).compute_logits()
+
+
+def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1) -> Iterator[tuple[Array, Memory]]:
+    """Run the encoder on its inputs `sources`, in batches that fit the cache. Yield each batch's rows and `Memory`."""
+    blocks = [block for own in (p, p["encoder"]) for name, block in own.items() if name.startswith("block_")]
+    if net.lora_rank and not any(each["lora_B"].any() for b in blocks for each in b.values() if "lora_B" in each):
+        net = replace(net, lora_rank=0)  # the adapters are untrained
+    # Each step reads all weights, so a larger model needs more rows to be efficient.
+    capacity = max(CACHE_VALUES, sum(inputs * outputs for inputs, outputs in net.dense_weight_shapes.values()))
+    for rows in iter_batches(net, net.encoder._count_tokens(sources) + (beams - 1) * CACHE_GROWTH, capacity):
+        yield rows, _encode(net, p, sources[rows])
+
+
+def _encode(net: EncoderDecoder, p: Params, sources: Array) -> Memory:
+    run = CrossAttentionPass(net, np.ones(1, np.intp), Ctx(keep=False))
+    run.encoder_input = sources
+    counts = run.encode(p)
+    caches = [np.ascontiguousarray(run.project_memory(p[f"block_{i}"])) for i in range(net.depth)]
+    return Memory(net, p, caches, np.cumsum(counts) - counts, counts)
+
+
+class Decoding:
+    """The unfinished sequences of a batch: `beams` adjacent ones for each row.
+
+    Attributes:
+        rows: The unfinished rows, as indices into the first memory.
+        tokens: The token IDs (R, t) of the R sequences, which begin with their prompt.
+        slots: The place (R, t) of each token that has been read in `caches`. Sequences share their common tokens.
+    """
+
+    def __init__(self, memory: Memory, prompts: Array, beams: int) -> None:
+        net = memory.net
+        self.memory = memory
+        self.beams = beams
+        self.rows = np.arange(len(prompts))
+        self.tokens = np.repeat(prompts, beams, axis=0).astype(np.intp)
+        self.slots = self.tokens[:, :0]
+        self.used = 0  # slots
+        shape = 2, len(self.tokens) * CACHE_GROWTH, net.heads, net.head_size
+        self.caches = [np.empty(shape, each.dtype) for each in memory.caches]
+
+    def compute_logits(self) -> Array:
+        """Read the new tokens, and return the logits (R, V) of the next ones."""
+        net, p = self.memory.net, self.memory.p
+        for position in range(self.slots.shape[1], self.tokens.shape[1]):
+            self._allocate_slots()
+            h = p["tokens"]["E"][self.tokens[:, position] + 1] + net.embed_positions(p, position)
+            y = _Step(self, position).run_blocks(p, h)
+        W = net.get_output_table(p).T
+        if isinstance(key := p["block_0"]["qkv"]["W"], Int8Matrix):
+            W = _OUTPUT_LAYERS.get(key) or _OUTPUT_LAYERS.setdefault(key, type(key).quantize(W.copy()))
+        return apply_linear(y * net.logit_scale, W)
+
+    def extend(self, parents: Array, tokens: Array) -> None:
+        """Continue the sequences `parents` with these tokens, and drop all others. A row keeps all or no beams."""
+        kept = parents[:: self.beams] // self.beams
+        self.memory = self.memory.select(kept)
+        self.rows = self.rows[kept]
+        self.tokens = np.column_stack([self.tokens[parents], tokens])
+        self.slots = self.slots[parents]
+
+    def _allocate_slots(self) -> None:
+        self.slots = np.column_stack([self.slots, self.used + np.arange(len(self.slots))])
+        self.used += len(self.slots)
+        for i, cache in enumerate(self.caches):
+            if self.used > cache.shape[1]:
+                self.caches[i] = np.empty((2, 2 * self.used, *cache.shape[2:]), cache.dtype)
+                self.caches[i][:, : cache.shape[1]] = cache
+
+
+class _Step(CrossAttentionPass):
+    """Reads the token at `position` of each sequence, and stores its keys and values."""
+
+    def __init__(self, state: Decoding, position: int) -> None:
+        super().__init__(state.memory.net, np.ones(len(state.tokens), np.intp), Ctx(keep=False))
+        self.positions += position
+        self.state = state
+        self.own_caches = iter(state.caches)
+        self.encoder_caches = iter(state.memory.caches)
+        self.encoder_slots = state.memory.starts[:, None] + np.arange(state.memory.counts.max())
+
+    def run_blocks(self, p: Params, h: Array) -> Array:
+        """Return the final states (R, width) for the embeddings h."""
+        distances = np.arange(self.positions[0], -1, -1)
+        self.bias = np.zeros((self.net.heads, len(distances)), h.dtype)
+        if self.net.relative_bias:
+            self.bias += p["relative_bias"][bucket_relative_distances(distances, causal=True)].T
+        return super(CrossAttentionPass, self).forward(p, h)
+
+    def _attend(self, heads: Array, window: int) -> Array:
+        q, k, v = self.attention.split_kinds(heads)
+        cache, slots = next(self.own_caches), self.state.slots
+        cache[0, slots[:, -1]] = k
+        cache[1, slots[:, -1]] = v
+        return attend_to_cache(q[:, None], cache, slots, self.positions + 1, self.bias)[:, 0]
+
+    def _attend_to_memory(self, p: Params, q: Array) -> Array:
+        slots = self.encoder_slots
+        queries = q.reshape(len(slots), -1, *q.shape[1:])  # the beams of a row attend together
+        no_bias = np.zeros((self.net.heads, slots.shape[1]), q.dtype)
+        return attend_to_cache(queries, next(self.encoder_caches), slots, self.state.memory.counts, no_bias)

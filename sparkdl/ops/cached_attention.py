@@ -1,0 +1,27 @@
+"""Attention of a few queries to cached keys and values, which are addressed by slots, so that they never move."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from sparkdl._base.typing import Array
+from sparkdl.compiled import dispatch_to
+from sparkdl.ops.attention import softmax_in_place
+
+
+@dispatch_to("sparkdl.ops.fast.cached_attention")
+def attend_to_cache(q: Array, cache: Array, slots: Array, counts: Array, bias: Array) -> Array:
+    """Return the attention's results (N, G, h, d) for the G queries q (N, G, h, d) of each of N samples.
+
+    `cache` (2, S, h, d) holds keys and values, of which sample n sees those at `slots[n, :counts[n]]`. `bias` (h, T) is
+    added to the scaled scores, where T is the width of `slots`.
+    """
+    y = np.empty(q.shape, q.dtype)
+    for n, count in enumerate(counts):
+        k, v = cache[:, slots[n, :count]].swapaxes(1, 2)
+        scores = q[n].swapaxes(0, 1) @ k.swapaxes(1, 2) / math.sqrt(q.shape[3]) + bias[:, None, :count]
+        softmax_in_place(scores, 1.0)
+        y[n] = (scores @ v).swapaxes(0, 1)
+    return y
