@@ -123,11 +123,10 @@ def _open_file(data: bytes) -> Iterator[Any]:
 
 def convert_channels(image: Any, channels: int | None, *, ignores_metadata: bool = False) -> Any:
     """Convert an 8-bit Pillow image to 1, 3 or 4 channels. With fewer than 4, transparent areas get a background."""
-    if image.mode == "P" and "transparency" in image.info:
+    if image.mode == "P" and image.has_transparency_data:
         image = image.convert("RGBA")
     mode = MODES[channels or OWN_CHANNELS.get(image.mode, 3)]
-    is_transparent = image.mode in ("LA", "PA", "RGBA", "RGBa") or "transparency" in image.info
-    if is_transparent and mode != "RGBA" and not ignores_metadata:
+    if image.has_transparency_data and mode != "RGBA" and not ignores_metadata:
         image = _add_background(image.convert("RGBA"))
     if image.mode == "LAB":  # Pillow converts it only to RGB
         image = image.convert("RGB")
