@@ -77,7 +77,9 @@ def test_metrics_match_scikit_learn_whatever_the_order_and_set_of_classes(models
         predicted = model.predict_labels(rows)
         assert result.metrics[name]["accuracy"] == pytest.approx(metrics.accuracy_score(rows.y, predicted))
         assert result.metrics[name]["f1"] == pytest.approx(metrics.f1_score(rows.y, predicted, average="macro"))
-        expected = metrics.precision_recall_fscore_support(rows.y, predicted, labels=NAMES, zero_division=0)
+        expected = metrics.precision_recall_fscore_support(
+            rows.y, predicted, labels=NAMES, average=None, zero_division=0
+        )
         found = [[result.per_class[name][c][key] for c in NAMES] for key in ("precision", "recall", "f1", "support")]
         np.testing.assert_allclose(found, expected)
     log_loss = metrics.log_loss(TEST.y, models["strong"].predict(TEST))
