@@ -17,7 +17,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform
-from sparkdl.data.io._workbook_xml import CellRange, find_opendocument_merges, find_uncalculated_formulas
+from sparkdl.data.io._workbook_xml import (
+    CellRange,
+    find_opendocument_merges,
+    find_uncalculated_formulas,
+    is_opendocument,
+)
 from sparkdl.data.io.csv import HEAD_ROWS
 from sparkdl.data.io.options import OPTION_HELP
 from sparkdl.data.io.warnings import get_reader_logger
@@ -61,7 +66,8 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
 
     try:
         workbook = calamine.CalamineWorkbook.from_filelike(io.BytesIO(content))
-        load_sheet = lru_cache(1)(workbook.get_sheet_by_name)
+        is_ods = is_opendocument(content)  # calamine does not read its merged cells
+        load_sheet = lru_cache(1)(partial(workbook.get_sheet_by_name, load_merged_cells=not is_ods))
         if sheet is None:
             sheets = workbook.sheets_metadata
             visible = [each.name for each in sheets if each.visible == calamine.SheetVisibleEnum.Visible]
@@ -79,7 +85,7 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
         cells = load_sheet(sheet)
         rows = cells.to_python(skip_empty_area=False)
         formulas = find_uncalculated_formulas(content, sheet)
-        merges = cells.merged_cell_ranges or list(find_opendocument_merges(content, sheet))
+        merges = list(find_opendocument_merges(content, sheet)) if is_ods else cells.merged_cell_ranges
     except (calamine.CalamineError, ParseError) as error:
         raise DataError(
             f"{name} cannot be read as an Excel workbook ({error}). Remove any password, or export the sheet as CSV."

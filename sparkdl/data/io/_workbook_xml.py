@@ -50,8 +50,13 @@ def _lacks_result(cell: re.Match[bytes]) -> bool:
     return not cell["value"] and not re.search(rb'\bt="\w*[sS]tr', cell[0])  # a string result may be empty
 
 
+def is_opendocument(content: bytes) -> bool:
+    """Return whether a workbook is an .ods file."""
+    return _read_member(content, "META-INF/manifest.xml") is not None
+
+
 def find_opendocument_merges(content: bytes, sheet: str) -> Iterator[CellRange]:
-    """Yield the merged ranges of a sheet of an .ods file. Other formats have none."""
+    """Yield the merged ranges of a sheet of an .ods file."""
 
     def count(element: ElementTree.Element, name: str) -> int:
         return max(1, int(element.get(f"{ODS_TABLE}number-{name}", 1)))
