@@ -24,13 +24,17 @@ from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head
+from sparkdl.pretrained.encoder import Encoder
 from sparkdl.pretrained.heads import MULTI_LABEL, SINGLE_LABEL, find_head
 from sparkdl.pretrained.loading import read_model_config
 from sparkdl.pretrained.registry import get_family
 from sparkdl.storage.tensors import select_and_strip_prefix
 
 NLI_TEMPLATE = "This example is {}."  # that of transformers
-COSINE_SCALE = 20.0  # the logit of a cosine of 1, as in the training of sentence-transformers
+# Unrelated texts have a cosine of about 0.1 in MiniLM, and 0.75 in E5. Their logit is `LOGIT_RANGE` below that of equal
+# texts, which is near the best log loss of both models on intents and on sentiment.
+UNRELATED = ("a train station", "the price of coffee", "she won the match", "software update", "heavy rain tomorrow")
+LOGIT_RANGE = 18.0
 EXAMPLES = '"facebook/bart-large-mnli" or "sentence-transformers/all-MiniLM-L6-v2"'
 
 
@@ -134,11 +138,13 @@ def _build_similarity_model(spec: DataSpec, sentences: Mapping[Label, str]) -> T
     net = build_named_model(info, info.shape, len(sentences))
     (prefix,) = find_encoders(net, info.shape)
     weights = {prefix + key: value for key, value in encoder.weights.items()}
-    output = {"W": _weigh_embeddings(encoder.encode(list(sentences.values()))).T, "b": np.zeros(len(sentences))}
+    output = {"W": _embed_classes(encoder, sentences.values()).T, "b": np.zeros(len(sentences))}
     weights |= {f"{find_linear_head(net)}{key}": value for key, value in output.items()}
     return assemble_classifier(net, loss, info, weights)
 
 
-def _weigh_embeddings(classes: Array) -> Array:
-    """Return the weights (K, D) for the unit vectors of K classes. A softmax ignores their mean, which is removed."""
-    return np.asarray(COSINE_SCALE * (classes - classes.mean(axis=0)))
+def _embed_classes(encoder: Encoder, sentences: Iterable[str]) -> Array:
+    """Return the scaled embeddings (K, D) of K classes, less their mean, which a softmax ignores."""
+    distance = encoder.encode(UNRELATED).var(axis=0, ddof=1).sum()  # of unit vectors, 1 minus their mean cosine
+    classes = encoder.encode(list(sentences))
+    return np.asarray(LOGIT_RANGE / max(distance, 1e-3) * (classes - classes.mean(axis=0)))
