@@ -59,7 +59,7 @@ class Windows:
             if not size and start == covered:
                 raise DataError(f"A window must hold a character, but {ahead[0]!r} does not fit. Raise max_length.")
             covered = start + size if size else covered
-            start += self._choose_next_start(ahead[:size], tokens) if size else covered - start
+            start += self._choose_next_start(ahead[:size], tokens, room) if size else covered - start
             chars = max(fitting * 9 // 8, room)
             if size:
                 yield covered - size, covered
@@ -92,10 +92,12 @@ class Windows:
             return True
         return spare >= 0 and self.count_tokens(window) <= self.max_length
 
-    def _choose_next_start(self, window: str, tokens: Any) -> int:
+    def _choose_next_start(self, window: str, tokens: Any, room: int) -> int:
         """Return the offset in a window at which the next one starts."""
         starts = [start for start, _ in tokens.offsets if start < len(window)] if self.overlap else []
-        earliest = max(min(starts[-self.overlap :], default=len(window)), 1)
+        # The second bound keeps the time linear where a few tokens, such as unknown words, have most of the characters.
+        least = 1 + len(window) * (room - self.overlap) // (2 * room)
+        earliest = max(min(starts[-self.overlap :], default=len(window)), least)
         return min(_find_breaks(window, earliest, len(window.rstrip()) - 1), default=len(window))
 
 

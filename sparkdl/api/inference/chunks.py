@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
@@ -139,9 +139,8 @@ def create_model_chunker(model: TrainedModel, column: str, overlap: int, max_len
         raise ConfigError(f"column must be one of the columns with a tokenizer, {list(encoders)}; got {column!r}.")
     name = column if column in encoders else next(iter(encoders))
     encoder = encoders[name]
-    (limit,) = encoder.in_shape
-    default = limit
-    if isinstance(kind := model.data.spec.columns[name], Chat):
+    default = limit = cast(Tokenizer, encoder.processor).max_length
+    if isinstance(kind := model.data.spec.columns[name], Chat) and not encoder.is_encoder_decoder:
         default = min(limit, max(encoder.net.positions - kind.max_new_tokens, limit // 2))
     for layer, _ in iter_layers(model.model.net, model.model.in_shape):
         if isinstance(layer, PairEncoder):  # which never truncates a text that has at most half of the tokens
@@ -157,10 +156,9 @@ def create_chunker(encoder: Encoder, column: str, overlap: int, max_length: int,
         raise ConfigError(f"chunk needs an encoder of texts; {encoder.name!r} reads {encoder.modality} data.")
     if not isinstance(column, str):
         raise ConfigError(f'column must be the name of one column, such as "body"; got {column!r:.80}.')
-    is_chat = encoder.modality == "chat"
-    count: Callable[[str], int] = (
-        partial(_count_chat_tokens, encoder.chat_format) if is_chat else tokenizer.count_tokens
-    )
+    count: Callable[[str], int] = tokenizer.count_tokens
+    if encoder.modality == "chat" and not encoder.is_encoder_decoder:
+        count = partial(_count_chat_tokens, encoder.chat_format)
     max_length = max_length or tokenizer.max_length
     fixed = count("")
     if not (isinstance(max_length, Integral) and fixed < max_length <= tokenizer.max_length):
