@@ -777,6 +777,9 @@ class TrainedModel:
         min_new_tokens: int | None = None,
         no_repeat_ngram_size: int | None = None,
         repetition_penalty: float | None = None,
+        language: str | None = None,
+        task: Literal["transcribe", "translate"] | None = None,
+        return_timestamps: bool | None = None,
     ) -> TrainedModel:
         """Choose how a language model generates its answers. An omitted argument keeps its value.
 
@@ -797,6 +800,10 @@ class TrainedModel:
             min_new_tokens: Number of tokens before which an answer cannot end.
             no_repeat_ngram_size: If positive, no sequence of this many tokens occurs twice in an answer.
             repetition_penalty: Values above 1 make the tokens that an answer already has less likely.
+            language: For Whisper, the spoken language, such as "de" or "german". "auto" detects that of each recording.
+            task: For Whisper, "translate" writes English, whatever the spoken language.
+            return_timestamps: For Whisper, whether `predict_labels` returns each recording's segments, as dicts of
+                "start" and "end" in seconds and "text". `transform` then adds them as the column "spans".
 
         Returns:
             A new model, which keeps the options when it is saved and served.
@@ -808,7 +815,8 @@ class TrainedModel:
         given: dict[str, Any] = {"max_new_tokens": max_new_tokens, "temperature": temperature, "seed": seed}
         given |= {"num_beams": num_beams, "length_penalty": length_penalty, "early_stopping": early_stopping}
         given |= {"min_new_tokens": min_new_tokens, "no_repeat_ngram_size": no_repeat_ngram_size}
-        given["repetition_penalty"] = repetition_penalty
+        given |= {"repetition_penalty": repetition_penalty, "language": language, "task": task}
+        given["return_timestamps"] = return_timestamps
         options = {name: value for name, value in given.items() if value is not None}
         return replace(self, data=set_generation_options(self.data, options))
 

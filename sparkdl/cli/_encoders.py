@@ -20,7 +20,8 @@ from sparkdl.pretrained.source import HUB_NAME, ModelSource
 
 log = logging.getLogger(__name__)
 
-HEADS = {"text": "texts", "image": "images", "chat": ANSWERS}  # by modality; a tagger reads the files of "texts"
+# By modality. A tagger reads the files of "texts", and an encoder of sounds some of those of a transcriber.
+HEADS = {"text": "texts", "image": "images", "audio": ANSWERS, "chat": ANSWERS}
 
 
 def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
@@ -39,7 +40,8 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
         files: dict[str, bytes] = {}
         try:
             source = ModelSource(name, revision, _contents=files)
-            head = HEADS[read_architecture(name, revision or "").modality]
+            family = read_architecture(name, revision or "")
+            head = "" if family.modality == "audio" and not family.generator_classes else HEADS[family.modality]
             load_from_source(source, head=head * (is_network or head == ANSWERS))
         except (ConfigError, MissingDependencyError) as e:
             if is_folder and isinstance(e, ConfigError):

@@ -91,10 +91,11 @@ def describe_pretrained(
     lora_rank: int = 0,
     max_new_tokens: int = 0,
     prompt_format: Literal["text", "chat"] | None = None,
+    language: str = "",
 ) -> None:
     """Placeholder whose signature declares the [model] keys of a pretrained model.
 
-    The values are passed to the column kind `Text`, `Image` or `Chat`.
+    The values are passed to the column kind `Text`, `Image`, `Audio`, `Chat` or `Speech`.
     """
 
 

@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from sparkdl.data.shards.reader import ShardReader
     from sparkdl.data.shards.shard import ShardHandle
     from sparkdl.data.spec import DataSpec
+    from sparkdl.data.tabular.kinds.audio import Audio
     from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
     from sparkdl.data.tabular.kinds.chat import Chat
     from sparkdl.data.tabular.kinds.events import Events
     from sparkdl.data.tabular.kinds.numeric import Number, Sequence
     from sparkdl.data.tabular.kinds.pretrained import Image, Text
     from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
+    from sparkdl.data.tabular.kinds.speech import Speech
     from sparkdl.data.tabular.kinds.tagged_text import TaggedText
     from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
     from sparkdl.data.tabular.kinds.times import Time
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 export_lazily(__name__)
 
 __all__ = [
+    "Audio",
     "Categories",
     "Category",
     "Chat",
@@ -46,6 +49,7 @@ __all__ = [
     "ShardHandle",
     "ShardReader",
     "SparseVector",
+    "Speech",
     "TaggedText",
     "Tensor",
     "Text",

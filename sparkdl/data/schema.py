@@ -112,8 +112,9 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
             raise build_type_error(
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
             )
-    images = features.columns if features.kind == "image" else [c.name for c in features.table if c.source == "image"]
-    paths = tuple(name for name in images if is_text(get_logical_type(schema.field(name).type)))
+    media = [column.name for column in features.table if column.source in ("image", "audio")]
+    files = features.columns if features.kind == "image" else media
+    paths = tuple(name for name in files if is_text(get_logical_type(schema.field(name).type)))
     return RowStorageSpec(spec, features, label, _path_columns=paths)
 
 

@@ -419,7 +419,8 @@ class DataSpec:
     @property
     def splits_by_prompt(self) -> bool:
         """Whether the random split keeps all answers to a prompt on one side."""
-        return self.has_answers and self.reading.splits_by_prompt and not self.key
+        has_prompts = self.has_answers and all(getattr(k, "modality", "") != "audio" for k in self.columns.values())
+        return has_prompts and self.reading.splits_by_prompt and not self.key
 
     @property
     def label_position(self) -> str:

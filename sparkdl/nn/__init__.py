@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         Tanh,
     )
     from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding
+    from sparkdl.nn.layers.audio import AudioEncoder
     from sparkdl.nn.layers.batch_ensemble import MemberDense, MemberMean, Members
     from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
     from sparkdl.nn.layers.conv1d import AvgPool1D, Conv1D, Conv1DTranspose, MaxPool1D
@@ -80,6 +81,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
     from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
     from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
+    from sparkdl.nn.layers.speech import SpeechDecoder
     from sparkdl.nn.layers.tabular import TableEmbedding
     from sparkdl.nn.layers.text_readers import HypothesisScorer, PairEncoder, WordEncoder
     from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
@@ -124,6 +126,7 @@ __all__ = [
     "Arctanh",
     "Array",
     "AsinhScaled",
+    "AudioEncoder",
     "AvgPool1D",
     "AvgPool2D",
     "AvgPool3D",
@@ -238,6 +241,7 @@ __all__ = [
     "Softmax",
     "SoftmaxCrossEntropy",
     "Softplus",
+    "SpeechDecoder",
     "Standardized",
     "TableEmbedding",
     "Take",

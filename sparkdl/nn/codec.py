@@ -66,6 +66,8 @@ LAYERS = _register(
     "layers.embedding_bag:EmbeddingBag",
     "layers.events:EventPooling",
     "layers.encoders:ImageEncoder",
+    "layers.audio:AudioEncoder",
+    "layers.speech:SpeechDecoder",
     "layers.encoders:TextEncoder",
     "layers.decoder:TextDecoder",
     "layers.encoder_decoder:EncoderDecoder",

@@ -77,7 +77,7 @@ class Architecture(NamedTuple):
         model_class: The transformers class named in config.json when the model is exported without a classification
             head.
         prefix: The start of the names of the encoder's tensors, in a checkpoint that also has a head.
-        modality: "text", "image", or "chat" for a language model.
+        modality: "text", "image", "audio", or "chat" for a language model.
         build: Maps config.json to the network and its tensors. Raises ValueError for an unsupported setting.
         takes_lora: Whether the network is a transformer.
         model_type: The family's name in config.json.
@@ -94,7 +94,9 @@ class Architecture(NamedTuple):
         needs_prefix_space: Whether a new tagger's tokenizer must put a space before the first word.
         encoder_class: The class of a language model without its output layer, if that is not the usual name.
         generator_classes: For an encoder-decoder model, a regular expression of the classes that generate text.
-        sequence_classifier: The family of an encoder-decoder model's checkpoints that classify texts, if any.
+        sequence_classifier: The family of an encoder-decoder model's checkpoints that classify texts or only encode
+            sounds, if any.
+        unexported: A regular expression of tensors without effect that `adapt_tensors` adds, and an export leaves out.
     """
 
     model_class: str
@@ -115,6 +117,7 @@ class Architecture(NamedTuple):
     encoder_class: str = ""
     generator_classes: str = ""
     sequence_classifier: Any = None
+    unexported: str = ""
 
 
 def require_supported_options(config: Config, **supported: Any) -> None:

@@ -26,9 +26,11 @@ from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.nn import codec
+from sparkdl.nn.layers.audio import AudioEncoder
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
+from sparkdl.nn.layers.speech import SpeechDecoder
 from sparkdl.nn.preparation import Preparation
 from sparkdl.nn.search import Search
 from sparkdl.nn.small_jobs import SMALL_REQUEST_WORK, count_small_rows
@@ -50,6 +52,7 @@ from sparkdl.pretrained.images import ImageProcessor, describe_processor
 from sparkdl.pretrained.plain_format import build_plain_format
 from sparkdl.pretrained.registry import get_family
 from sparkdl.pretrained.source import WEIGHTS
+from sparkdl.pretrained.spectrograms import AudioProcessor, embed_recordings
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, merge_lora_adapters, to_transformers
 from sparkdl.storage.files import Files, LocalFiles
@@ -74,6 +77,7 @@ EXPORTED_FILE = re.compile(
 LORA_RANK = 8
 TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
 BATCH_TEXTS = 4096  # tokenized together
+BATCH_RECORDINGS = 64
 CHARS_PER_TOKEN = 4
 COUNTED_ROWS = 256  # most rows between two updates of the progress
 BATCH_PIXELS = 8 * 224 * 224
@@ -82,26 +86,26 @@ CHUNKERS = LazyRegistry[Any]({"frames": "sparkdl.api.inference.chunks:create_chu
 
 @dataclass(frozen=True, eq=False)
 class Encoder:
-    """A pretrained network that maps a text or an image to a vector. Returned by `sparkdl.pretrained.load`.
+    """A pretrained network that maps a text, an image or a recording to a vector. See `sparkdl.pretrained.load`.
 
     Attributes:
         name: The Hub name or folder that it was loaded from.
         revision: The Hub commit, or a hash of the folder's files.
         net: The network.
-        processor: Converts texts or images to the network's input.
+        processor: Converts texts, images or recordings to the network's input.
         configs: The model's JSON configuration files by name, kept for `export`.
         weights: The network's parameters by name. Change them only through `with_weights`.
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
         precision: The precision of the matrix products. A model sets that of its encoders.
         head: "texts", "words" or "images" if the network is transformers' classifier of those without its last layer.
-            A language model has the head "answers".
+            A language model and a transcriber have the head "answers", and a classifier of recordings "sounds".
         output_layer: That last layer, if the checkpoint has one. It is not stored.
     """
 
     name: str
     revision: str
-    net: TextEncoder | ImageEncoder | TextDecoder = field(repr=False)
-    processor: Tokenizer | ImageProcessor
+    net: TextEncoder | ImageEncoder | AudioEncoder | TextDecoder = field(repr=False)
+    processor: Tokenizer | ImageProcessor | AudioProcessor
     configs: Mapping[str, Any] = field(repr=False)
     weights: Mapping[str, Any] = field(default_factory=dict, repr=False)
     pooler: Mapping[str, Array] = field(default_factory=dict, repr=False)
@@ -112,8 +116,10 @@ class Encoder:
     _exact: Encoder | None = field(default=None, kw_only=True, repr=False)
 
     @property
-    def modality(self) -> Literal["text", "image", "chat"]:
-        """The encoder's input type: "text" or "image", or "chat" for a language model."""
+    def modality(self) -> Literal["text", "image", "audio", "chat"]:
+        """The encoder's input type: "text", "image" or "audio", or "chat" for a language model."""
+        if isinstance(self.net, AudioEncoder | SpeechDecoder):
+            return "audio"
         if self.head == ANSWERS:
             return "chat"
         return "text" if isinstance(self.processor, Tokenizer) else "image"
@@ -122,6 +128,10 @@ class Encoder:
     def in_shape(self) -> Shape:
         """Shape of one sample of the network's input."""
         processor = self.processor
+        if isinstance(self.net, SpeechDecoder):
+            return (self.net.spectrogram_size + self.net.positions,)
+        if isinstance(processor, AudioProcessor):
+            return (processor.frames, processor.bands)
         if not isinstance(processor, Tokenizer):
             return (processor.size, processor.size, 3)
         return (processor.max_length + (self.net.max_answer_tokens if isinstance(self.net, EncoderDecoder) else 0),)
@@ -206,20 +216,20 @@ class Encoder:
         return {name: value for name, value in vars(self).items() if name not in local}
 
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
-        """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
+        """Compute the embeddings of texts, images or sounds in this process. A warning counts the truncated texts.
 
         If the number of values is known, a call of over ten seconds writes the count and the time left to stderr, or to
         the log if its level is INFO.
 
         Args:
-            values: Strings, or images as file contents or uint8 arrays (H, W, C). They may be a pandas, Polars or Arrow
-                column, or a local frame with one column.
+            values: Strings, the contents of audio files, or images as file contents or uint8 arrays (H, W, C). They may
+                be a pandas, Polars or Arrow column, or a local frame with one column.
 
         Returns:
             A float32 array (N, dim). None and blank text give zero vectors.
 
         Raises:
-            DataError: If a value has the wrong type or an image cannot be decoded.
+            DataError: If a value has the wrong type or a file cannot be decoded.
             TypeError: If `values` is a single value, a dict, a Spark DataFrame or a frame with several columns.
         """
         column = _select_single_column(values)
@@ -267,6 +277,8 @@ class Encoder:
                 tokens = self.processor.tokenize(batch)
                 truncated += int(tokens.truncated.sum())
                 chunks.append(self.embed_preprocessed(tokens.to_padded_matrix()))
+            elif isinstance(self.processor, AudioProcessor):
+                chunks.append(embed_recordings(self.processor, self.embed_preprocessed, self.dim, batch))
             else:
                 chunks.append(self.embed_preprocessed(self.processor(batch)))
                 chunks[-1][[image is None for image in batch]] = 0
@@ -295,7 +307,7 @@ class Encoder:
                 add_rows(min(step, len(x) - start))
         return y
 
-    def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder | TextDecoder:
+    def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder | AudioEncoder | TextDecoder:
         """Return the encoder's network as a layer for fine-tuning.
 
         Args:
@@ -401,7 +413,9 @@ class Encoder:
         """
         config = self.configs[CONFIG]
         tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
-        names = {"architectures": [get_family(config).model_class]}
+        family = get_family(config)
+        tensors = {name: value for name, value in tensors.items() if not re.fullmatch(family.unexported, name)}
+        names = {"architectures": [family.model_class]}
         self._publish(os.fspath(path), {**config, **names}, tensors, overwrite)
 
     def export_with_head(self, path: str | os.PathLike[str], output: heads.OutputLayer, overwrite: bool) -> None:
@@ -481,9 +495,8 @@ class Encoder:
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
             net: Any = codec.decode_layer(record["net"])
             settings = record["processor"]
-            processor = (
-                ImageProcessor._from_record(settings) if isinstance(net, ImageEncoder) else Tokenizer(**settings)
-            )
+            build: Any = AudioProcessor if isinstance(net, AudioEncoder) else Tokenizer
+            processor = ImageProcessor._from_record(settings) if isinstance(net, ImageEncoder) else build(**settings)
             weights: dict[str, Any] = select_and_strip_prefix("weights/", tensors)
             pooler = select_and_strip_prefix("pooler/", tensors)
             encoder = cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
@@ -496,6 +509,8 @@ class Encoder:
 
     @property
     def _rows_per_batch(self) -> int:
+        if self.modality == "audio":
+            return BATCH_RECORDINGS
         return BATCH_TEXTS if self.modality == "text" else max(1, BATCH_PIXELS // self.in_shape[0] ** 2)
 
     def with_named_prompts(self, prompts: Mapping[str, str]) -> Encoder:

@@ -20,9 +20,11 @@ from sparkdl._base.logs import inform
 from sparkdl._base.resources import available_memory
 from sparkdl._base.text import format_names
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.nn.layers.audio import AudioEncoder
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoder_decoder import EncoderDecoder, EncoderDecoderPooler
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
+from sparkdl.nn.layers.speech import SpeechDecoder
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE
 from sparkdl.pretrained import _sentence_config, heads, timm
 from sparkdl.pretrained._advice import advise
@@ -30,6 +32,7 @@ from sparkdl.pretrained._chat_config import GENERATION_CONFIG, read_chat_files
 from sparkdl.pretrained._generation_config import read_generation_config
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
+from sparkdl.pretrained._speech_config import read_audio_files, read_transcript_files
 from sparkdl.pretrained._tokenizer_config import (
     TOKENIZER_CONFIG,
     add_prefix_space,
@@ -44,6 +47,7 @@ from sparkdl.pretrained.encoder import Encoder
 from sparkdl.pretrained.families.llama import OUTPUTS
 from sparkdl.pretrained.registry import ENCODER_SUFFIX, FAMILIES, check_config, get_family
 from sparkdl.pretrained.source import ModelSource
+from sparkdl.pretrained.spectrograms import AudioProcessor
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, from_transformers
 
@@ -51,6 +55,7 @@ log = logging.getLogger(__name__)
 
 WEIGHT_COPIES = 2  # that the driver holds at least: the loaded weights, and the parameter vector
 CHAT_LENGTH = 8192  # the largest default max_length of a language model, to which every row is padded
+SOUNDS = "sounds"  # the `Encoder.head` of a classifier of recordings, which only averages
 MIN_LENGTH = 3  # two special tokens and one of the text
 BUFFERS = r".*\.(position_ids|token_type_ids|inv_freq|num_batches_tracked)$"
 PRETRAINING_LAYERS = r"(cls|lm_head|vocab_\w+|pooler)\.|embeddings\.mask_token"
@@ -64,7 +69,7 @@ def load(
     *,
     prompt: str | None = None,
 ) -> Encoder:
-    """Load a text or image model of a supported family, such as BERT, Qwen3-Embedding or ResNet, as an encoder.
+    """Load a text, image or audio model of a supported family, such as BERT, ResNet or Whisper, as an encoder.
 
     The folder may hold a LoRA adapter of PEFT, which is merged into its base model.
     Only JSON, vocabulary and safetensors files are read. No code of the model is run. A classifier loses its head, with
@@ -152,9 +157,14 @@ def _load_encoder(
     """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
     configs = _read_config(source, image_size, head)
     architecture = get_family(configs[CONFIG])
+    if architecture.modality == "audio" and head != ANSWERS:
+        architecture = architecture.sequence_classifier or architecture
+        configs[CONFIG]["architectures"] = [architecture.model_class]
     body, _ = architecture.build(configs[CONFIG])
     if isinstance(body, TextDecoder) and head == ANSWERS:
         return _load_language_model(source, configs, body, max_length)
+    if architecture.modality == "audio" and head == ANSWERS:
+        raise InvalidValueError("it has no decoder, which a transcriber needs. Choose another model")
     if isinstance(body, TextDecoder):
         raise InvalidValueError("it is a language model. Pass it to sparkdl.fit as the network, or to from_pretrained")
     if isinstance(body, EncoderDecoderPooler) and head == "words":
@@ -163,14 +173,19 @@ def _load_encoder(
         )
     if layout := heads.get_layout(configs[CONFIG], head):
         body = heads.add_head(body, layout)
-    elif head not in ("", "texts"):
+    elif head not in ("", "texts", SOUNDS):
         raise InvalidValueError(f"an embedding model can classify texts, but not {head}. Choose a model such as BERT")
     text_options = {"max_length": max_length, "prompt": prompt}
-    for option, value in ({"image_size": image_size} if architecture.modality == "text" else text_options).items():
-        if value is not None:
+    image_options = {"image_size": image_size}
+    own = {"text": text_options, "image": image_options}.get(architecture.modality, {})
+    for option, value in (text_options | image_options).items():
+        if value is not None and option not in own:
             raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")
     if isinstance(body, TextEncoder):
         encoder = _read_text_encoder(source, configs, body, max_length, prompt, head)
+    elif isinstance(body, AudioEncoder):
+        audio = AudioProcessor.for_layer(body)
+        encoder = Encoder(source.name, "", body, audio, configs | read_audio_files(source, audio), head=head)
     else:
         configs[PREPROCESSOR] = configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
         processor, mean, std = read_image_settings(
@@ -210,7 +225,11 @@ def _load_language_model(
                 f"Loading {source.name!r} needs {format_bytes(WEIGHT_COPIES * nbytes)} of memory on the driver, but "
                 f"{format_bytes(free)} is available. Raise spark.driver.memoryOverhead, or choose a smaller model."
             )
-    if isinstance(net, EncoderDecoder):
+    if isinstance(net, SpeechDecoder):
+        net, definition, speech_configs = read_transcript_files(source, net)
+        configs |= speech_configs
+        tokenizer = Tokenizer(definition, max_length)
+    elif isinstance(net, EncoderDecoder):
         configs[GENERATION_CONFIG] = read_generation_config(source, configs[CONFIG])
         net = replace(net, start_token=configs[GENERATION_CONFIG].get("decoder_start_token_id", net.start_token))
         tokenizer = _read_tokenizer(source, configs, positions, max_length, ANSWERS)

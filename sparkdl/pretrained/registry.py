@@ -56,7 +56,7 @@ ARCHITECTURES: dict[str, Architecture] = {each.ARCHITECTURE.model_type: each.ARC
 _DERIVED = [
     family.sequence_classifier if family.generator_classes else _derive_encoder(family)
     for family in ARCHITECTURES.values()
-    if family.modality == "chat"
+    if family.modality == "chat" or family.generator_classes
 ]
 FAMILIES = ARCHITECTURES | {family.model_type: family for family in _DERIVED if family}
 
@@ -64,6 +64,9 @@ FAMILIES = ARCHITECTURES | {family.model_type: family for family in _DERIVED if 
 def get_family(config: Config) -> Architecture:
     """Return the family of a supported config.json. A language model without its output layer is an encoder."""
     family = ARCHITECTURES[config["model_type"]]
+    if family.modality == "audio":
+        generates = all(re.search(family.generator_classes, name) for name in config.get("architectures") or ())
+        return family if generates else family.sequence_classifier
     if family.generator_classes:
         classifies = "SequenceClassification" in str(config.get("architectures"))
         return (classifies and family.sequence_classifier) or family

@@ -243,7 +243,7 @@ class LoadedModel:
         rows = decode_base64_images(rows, self.model.data)
         for name in self.image_columns:
             if name in rows.columns and not all(isinstance(value, bytes) for value in rows[name].dropna()):
-                raise DataError(f"Column {name!r} must hold image files in base64. The server opens no path or URL.")
+                raise DataError(f"Column {name!r} must hold files in base64. The server opens no path or URL.")
         return rows
 
     def warm_up(self) -> None:

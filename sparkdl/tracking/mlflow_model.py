@@ -189,7 +189,10 @@ def _list_custom_modules(model: TrainedModel) -> list[str]:
 
 
 def _pin_requirements(model: TrainedModel) -> Iterator[str]:
-    extras = {"pillow" if encoder.modality == "image" else "tokenizers" for encoder in model.data.encoders.values()}
+    modalities = {encoder.modality for encoder in model.data.encoders.values()}
+    extras = {"pillow" if modality == "image" else "tokenizers" for modality in modalities}
+    if "audio" in modalities:
+        extras |= {"soundfile", "soxr"}
     if extras:
         extras.add("jinja2")
     if model.data.spec.image != "none":

@@ -1,4 +1,4 @@
-"""Images in requests, which may come from callers who must not read the files of the server."""
+"""Images and recordings in requests, which may come from callers who must not read the files of the server."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from sparkdl._base.audio import AUDIO_SIGNATURE
 from sparkdl.data import DataInfo
 from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, is_image_path
@@ -34,7 +35,7 @@ def reject_image_paths(
         for name, column in zip(batch.schema.names, batch.columns, strict=True):
             if name in closed and any(map(is_image_path, column.to_pylist())):
                 raise DataError(
-                    f"Column {name!r} must hold the content of image files; got a path or other text. Pass bytes, or "
+                    f"Column {name!r} must hold the content of files; got a path or other text. Pass bytes, or "
                     f"base64 to MLflow. To let requests open files, set the environment variable {VARIABLE}=1, "
                     'or load the MLflow model with model_config={"image_paths": True}.'
                 )
@@ -42,7 +43,7 @@ def reject_image_paths(
 
 
 def decode_base64_images(rows: pd.DataFrame, info: DataInfo) -> pd.DataFrame:
-    """Replace the base64 text in which JSON and CSV requests carry image files by their bytes."""
+    """Replace the base64 text in which JSON and CSV requests carry image or audio files by their bytes."""
     names = [name for name in list_image_columns(None, info) if name in rows.columns]
     return rows.assign(**{name: rows[name].map(_decode_base64_image) for name in names})
 
@@ -57,6 +58,6 @@ def _allows_paths(*, default: bool) -> bool:
 def _decode_base64_image(value: object) -> object:
     if isinstance(value, str):
         with suppress(ValueError):
-            if IMAGE_SIGNATURE.match(content := base64.b64decode(value)):
+            if IMAGE_SIGNATURE.match(content := base64.b64decode(value)) or AUDIO_SIGNATURE.match(content):
                 return content
     return value

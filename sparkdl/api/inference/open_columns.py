@@ -14,7 +14,7 @@ from sparkdl.data.text.encoders import is_finished
 
 PAIR = ("text", "text_pair")
 OPEN = "open_columns"  # the key in `DataInfo.detected` of a model whose user has named no features
-DEFAULT_FEATURES = {"text": PAIR[:1], "image": ("image",), "chat": ("prompt",)}  # by modality
+DEFAULT_FEATURES = {"text": PAIR[:1], "image": ("image",), "audio": ("audio",), "chat": ("prompt",)}  # by modality
 
 
 def binds_columns[F: Callable[..., Any]](method: F) -> F:

@@ -242,9 +242,9 @@ class Scorer:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
         return self.apply_to_preprocessed_rows(self.predict_preprocessed, rows)
 
-    def predict_preprocessed(self, x: Array) -> Array:
-        """Predict probabilities or regression values for inputs that are already preprocessed."""
-        z = self._compute_outputs(x)
+    def predict_preprocessed(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
+        """Predict probabilities or regression values for inputs that are already preprocessed from `rows`."""
+        z = self._compute_outputs(x, rows)
         y = self._decoder.convert_predictions(z, self.model.loss.to_predictions(z))
         if (is_filled := self._find_filled_positions(x, y)) is not None:
             y[~is_filled] = np.nan
@@ -280,7 +280,8 @@ class Scorer:
         """Predict a tagger's probabilities, also for the rows that have more steps than the network."""
         chunks = []
         for x, valid, batch, _ in self._preprocess_in_chunks(rows):
-            y = self._bind_decoder(batch, valid).complete_predictions(self.predict_preprocessed(x))
+            y = self.predict_preprocessed(x, batch.filter(pa.array(valid)))
+            y = self._bind_decoder(batch, valid).complete_predictions(y)
             chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
             chunks[-1][valid] = y
         return concatenate_padded(chunks, np.nan) if chunks else self.predict(())
@@ -318,7 +319,7 @@ class Scorer:
         chunks = [np.empty(0, object)]
         for x, valid, batch, _ in self._preprocess_in_chunks(rows):
             chunks.append(np.full(len(valid), None))
-            y = self.predict_preprocessed(x)
+            y = self.predict_preprocessed(x, batch.filter(pa.array(valid)))
             chunks[-1][valid] = self._bind_decoder(batch, valid).decode_labels(y, self.outputs)
         return np.concatenate(chunks)
 

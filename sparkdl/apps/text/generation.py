@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field, replace
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -13,7 +13,7 @@ from sparkdl import nn
 from sparkdl._base.logs import inform
 from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data import Chat, DataInfo
+from sparkdl.data import Chat, DataInfo, Speech
 from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.data.spec import DataSpec
@@ -45,7 +45,7 @@ class Generation(Task):
     primary_metric = Perplexity()
     needs_label = False
     evaluates_label = True
-    feature_kinds = ("chat",)
+    feature_kinds = ("chat", "audio")
     baseline_name = "untuned model"
     excluded_operations = ("ensembles", "distillation")
     memory_advice = (
@@ -74,6 +74,10 @@ class Generation(Task):
         return loss, data  # which keeps the mean token counts
 
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
+        if isinstance(kind := data.spec.columns.get(data.spec.features[0]), Speech):
+            from sparkdl.apps.text.transcripts import TranscriptDecoder
+
+            return TranscriptDecoder((), name=data.spec.features[0], kind=kind)
         return AnswerDecoder((), kind=get_chat_kind(data.spec))
 
     def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
@@ -92,6 +96,8 @@ class Generation(Task):
         return spec, (*spec.features, *spec.label_columns)
 
     def draw_examples(self, rng: np.random.Generator, model: nn.Model, data: DataInfo) -> tuple[Array, Array]:
+        if isinstance(kind := get_chat_kind(data.spec), Speech):
+            return kind.draw_examples(rng, data.train_rows, round(get_mean_tokens(data)[0]))
         answer, length = (min(round(count), model.in_shape[0]) for count in get_mean_tokens(data))
         x = np.zeros((data.train_rows, *model.in_shape))
         x[:, :length] = rng.integers(1, 3, (len(x), length))
@@ -106,6 +112,9 @@ class Generation(Task):
     def compare_answers(self, net: Network, data: DataInfo, rows: pa.RecordBatch, x: Array) -> list[dict[str, str]]:
         """Return a few prompts with their expected answer, and the answers without and with the adapters."""
         kind = get_chat_kind(data.spec)
+        if isinstance(kind, Speech):
+            transcriber: Any = self.create_decoder(self.default_loss, data, ()).for_rows(rows)
+            return transcriber.compare_transcripts(net, rows[data.spec.label_name][:SHOWN_ANSWERS].to_pylist())
         # An example's prompt ends where its last answer begins.
         starts = ((x[:, :-1] > 0) & (x[:, 1:] < 0)) * np.arange(1, x.shape[1])
         prompts = abs(x) * (np.arange(x.shape[1]) < starts.max(axis=1, keepdims=True))
@@ -187,9 +196,9 @@ class AnswerDecoder(Decoder):
         return np.fromiter((text if isinstance(text, str) else None for text in y), object, len(y))
 
 
-def get_chat_kind(spec: DataSpec) -> Chat:
-    """Return the feature's `Chat` kind. Raise ConfigError if the network is not a language model."""
-    if not isinstance(kind := spec.columns.get(spec.features[0]), Chat):
+def get_chat_kind(spec: DataSpec) -> Any:
+    """Return the feature's `Chat` or `Speech` kind. Raise ConfigError if the network is not a language model."""
+    if not isinstance(kind := spec.columns.get(spec.features[0]), Chat | Speech):
         raise ConfigError(
             f'The task {NAME!r} needs a language model as the network, such as "HuggingFaceTB/SmolLM2-135M-Instruct". '
             "Name one, or choose another task."

@@ -21,7 +21,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import TAGGING, DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
-from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, select_pretrained
+from sparkdl.data.tabular.kinds.pretrained import PretrainedKind, select_pretrained
 from sparkdl.data.text.encoders import (
     KINDS_BY_MODALITY,
     declare_model_columns,
@@ -50,7 +50,7 @@ def load_finished_model(
     modality = get_family(config).modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
     columns: Any = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
-    if modality == "chat":
+    if modality == "chat" or get_family(config).generator_classes:
         spec = DataSpec(columns, label, task=GENERATION.name, target="values")
         given = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
         return _load_language_model(declare_model_columns(spec, name, given))
@@ -147,7 +147,8 @@ def describe_classifier(spec: DataSpec, names: tuple[Label, ...], problem: str |
 
 def _describe_columns(spec: DataSpec, target_shape: Shape, labels: LabelMap | None) -> DataInfo:
     no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
-    source: ColumnSource = "image" if isinstance(spec.columns[spec.features[0]], Image) else "text"
+    sources: dict[str, ColumnSource] = {"image": "image", "audio": "audio"}
+    source = sources.get(select_pretrained(spec.columns)[spec.features[0]].modality, "text")
     columns = [TableColumn(name, spec.columns[name], source) for name in spec.features]
     encoder = TableEncoder(tuple(column.kind.fit(column, no_stats) for column in columns))
     return DataInfo(spec, encoder.shape, target_shape, (), (), encoder, labels)

@@ -90,6 +90,6 @@ def _convert_column(frame: Any) -> Any:
 
 
 def _suits(column: ColumnProfile, modality: str) -> bool:
-    if modality == "image":
-        return column.holds in ("images", "image paths")
+    if modality in ("image", "audio"):
+        return column.holds in ("images", "image paths") and column.is_audio == (modality == "audio")
     return (is_text(unnest(column.type)[1]) and not column.is_row_id) or holds_messages(column.type)

@@ -18,7 +18,7 @@ from sparkdl.apps.text.language_models import LanguageModelRecipe, choose_prompt
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
-from sparkdl.data import DataInfo
+from sparkdl.data import Chat, DataInfo
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
@@ -92,7 +92,8 @@ class NamedModelRecipe(AdapterRecipe):
     def describe_arrays(
         self, spec: DataSpec, source: base.Source, known: DataInfo | None, hints: ColumnHints
     ) -> DataSpec:
-        return choose_prompt_format(spec, source) if spec.has_answers and known is None else spec
+        has_prompts = isinstance(spec.columns.get(spec.features[0]), Chat)
+        return choose_prompt_format(spec, source) if has_prompts and known is None else spec
 
     def specialize(self, info: DataInfo, loss: Loss | None) -> Recipe:
         return LanguageModelRecipe() if info.spec.has_answers else self

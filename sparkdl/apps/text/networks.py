@@ -72,7 +72,7 @@ def build_named_model(info: DataInfo, in_shape: Shape, outputs: int) -> nn.Layer
     kind = list_pretrained_features(info)[0].kind
     encoder = kind.get_encoder()
     body = kind.build_layer()
-    if encoder.modality == "chat":
+    if encoder.head == "answers":
         assert isinstance(info.shape, Inputs)
         return replace_input_layer_with_column_encoders(nn.TableEmbedding(info.shape.parts), info)
     if encoder.head == "words":

@@ -372,8 +372,8 @@ def _choose_table_format(files: Sequence[DataFile], declared: str | None) -> str
 
 
 def lists_image_folder(files: Sequence[DataFile]) -> bool:
-    """Return whether the files form a folder of images."""
-    return _detect_contents(files) == contents.IMAGES
+    """Return whether the files form a folder of images or recordings."""
+    return _detect_contents(files) in contents.MEDIA
 
 
 def list_local_folder(path: str, columns: Collection[str] = ()) -> Listing | None:
@@ -470,8 +470,8 @@ def _open_examples(
             return _read_documents(examples.root, batches, encoding, inherited.get("encoding"))
         return iter(batches)
 
-    if options and kind == contents.IMAGES:
-        raise ConfigError(f"A folder of images has no reader options; got {', '.join(options)}. Remove them.")
+    if options and kind in contents.MEDIA:
+        raise ConfigError(f"A folder of {kind} has no reader options; got {', '.join(options)}. Remove them.")
     encoding = reader_options.ReaderOptions.parse(options).encoding
     table = pa.table({examples.feature: [f"{examples.root}/{path}" for path in examples.labels]})
     if examples.label:

@@ -13,6 +13,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.layouts.named_files import NamedFiles, locate_files
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.kinds.audio import Audio
 from sparkdl.data.tabular.kinds.pretrained import Image
 from sparkdl.errors import SparkdlError
 from sparkdl.storage.files import to_local_path
@@ -24,15 +25,15 @@ _open_store = lru_cache(maxsize=64)(arrow_filesystem)
 
 
 def list_image_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]:
-    """Return the features that a data spec, or else a trained model, reads as images."""
+    """Return the features that a data spec, or else a trained model, reads as image or audio files."""
     spec = spec or (None if info is None else info.spec)
     if spec is None:
         return []
-    return [name for name in spec.features if spec.image != "none" or isinstance(spec.columns.get(name), Image)]
+    return [name for name in spec.features if spec.image != "none" or isinstance(spec.columns.get(name), Image | Audio)]
 
 
 def list_file_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]:
-    """Return the columns whose strings are the paths of images or masks."""
+    """Return the columns whose strings are the paths of images, masks or recordings."""
     spec = spec or (None if info is None else info.spec)
     return (spec and get_label_kind(spec).list_file_columns(spec)) or list_image_columns(spec, None)
 

@@ -8,17 +8,21 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
+from sparkdl._base.audio import AUDIO_NAME
 from sparkdl.data.io.decoding import find_encoding
 from sparkdl.data.io.options import NEVER_DATA
-from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.data.vision.values import IMAGE_NAME, MEDIA_NAME
 from sparkdl.storage.location import Location
 from sparkdl.storage.markers import is_hidden
 
 IMAGES = "images"
+AUDIO = "audio files"
 TEXTS = "text files"
+MEDIA = (IMAGES, AUDIO)
 FILE_NAMES = {
     IMAGES: IMAGE_NAME,
-    "audio files": re.compile(r"(?is).*\.(wav|mp3|flac|og[ga]|opus|m4a|aac|aiff?|au|wma|midi?)"),
+    AUDIO: AUDIO_NAME,
+    "MIDI files": re.compile(r"(?is).*\.midi?"),
     "videos": re.compile(r"(?is).*\.(mp4|avi|mov|mkv|webm|mpe?g|wmv|flv)"),
     "medical scans": re.compile(r"(?is).*\.(dcm|dicom|nii(\.gz)?|nrrd|mh[ad]|svs)"),
     "array files": re.compile(r"(?is).*\.(np[yz]|mat|h5|hdf5|pt|pkl|tfrec(ords?)?)"),
@@ -26,7 +30,11 @@ FILE_NAMES = {
     # The files of Hadoop's writers and of partitions are always tables.
     TEXTS: re.compile(r"(?is)(?!.*=.*/)(.*/)?(?!part-)([^/.]+|[^/]+\.(txt|eml|md))"),
 }
-OWN_COLUMNS = {IMAGES: {"image", "label", "mask", "path"}, TEXTS: {"text", "label", "path"}}
+OWN_COLUMNS = {
+    IMAGES: {"image", "label", "mask", "path"},
+    AUDIO: {"audio", "label", "path"},
+    TEXTS: {"text", "label", "path"},
+}
 WRITTEN_NAME = re.compile(r"part-\d{5}(?!.*\.(jpe?g|png)).*|\d{6}_\d+")  # by Spark and by Hive
 HEAD_BYTES = 4096
 TABLE_HEAD = b"PAR1"  # stands for the start of a file that is not opened
@@ -45,7 +53,7 @@ def detect_contents(
         return "medical scans" if paths and paths[0].endswith(".nii.gz") else None
     for contents, pattern in FILE_NAMES.items():
         found = list(filter(pattern.fullmatch, paths))
-        if contents == IMAGES and len(found) == len(paths):
+        if contents in MEDIA and len(found) == len(paths):
             return contents
         is_scored_document = contents == TEXTS and list(columns) == ["text"] and paths[0].endswith(".txt")
         if len(found) < (1 if is_scored_document else 2):
@@ -72,8 +80,8 @@ def is_table_folder(location: Location) -> bool:
         while names and all("=" in name for name in names):
             folder = f"{folder}/{names[0]}"
             names = [name for name in files.listdir(folder) if not is_hidden(name)]
-        if folder != location.path and any("." in name and not IMAGE_NAME.fullmatch(name) for name in names):
-            return not any(map(IMAGE_NAME.fullmatch, names))
+        if folder != location.path and any("." in name and not MEDIA_NAME.fullmatch(name) for name in names):
+            return not any(map(MEDIA_NAME.fullmatch, names))
         return all(WRITTEN_NAME.fullmatch(name) for name in names)
     except OSError:  # reading the data reports it
         return True

@@ -13,7 +13,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.io.image_files import list_file_columns, list_image_columns
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import matching
-from sparkdl.data.layouts.contents import IMAGES, OWN_COLUMNS, TEXTS, is_litter
+from sparkdl.data.layouts.contents import AUDIO, IMAGES, OWN_COLUMNS, TEXTS, is_litter
 from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match
 from sparkdl.data.layouts.words import find_only_sibling, names_masks, remove_roles
 from sparkdl.data.spec import DataSpec
@@ -23,7 +23,7 @@ from sparkdl.storage.location import Location
 
 log = get_reader_logger(__name__)
 
-FEATURES = {IMAGES: "image", TEXTS: "text"}
+FEATURES = {IMAGES: "image", AUDIO: "audio", TEXTS: "text"}
 MAX_PARENTS = 3
 SPLIT_FLAGS = {"train": "--data", "valid": "--valid", "test": "--test"}
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from sparkdl._base.credentials import redact
 from sparkdl.data.layouts._masks import find_masks
-from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, TEXTS, get_stem
+from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, MEDIA, TEXTS, get_stem
 from sparkdl.data.layouts.named_files import TABLE_NAME, find_named_files
 from sparkdl.data.layouts.words import (
     NOT_A_CLASS,
@@ -34,10 +34,10 @@ USED_SPLITS = ("train", "valid", "test")
 NO_CLASS = "unsup"  # the unlabeled documents of aclImdb
 MAX_TABLES = 16
 ADVICE = (
-    "A folder can hold tables, one subfolder per class of images or text files, images beside masks with the same "
-    "names or a suffix such as _mask or _gt, or images beside a table that has a header row and columns for their "
-    "names and labels, each also in splits such as train and test. Convert other data to a table of numbers, arrays "
-    "or image paths."
+    "A folder can hold tables, one subfolder per class of images, audio or text files, images beside masks with the "
+    "same names or a suffix such as _mask or _gt, or images or audio beside a table that has a header row and columns "
+    "for their names and labels, each also in splits such as train and test. Convert other data to a table of "
+    "numbers, arrays or image paths."
 )
 
 
@@ -221,7 +221,7 @@ class TableBesideImages:
 
     def match(self, listing: Listing) -> Match | None:
         tables = [path for path in listing.paths if TABLE_NAME.fullmatch(path) and "submission" not in path.lower()]
-        if listing.contents != IMAGES or not 0 < len(tables) <= MAX_TABLES:
+        if listing.contents not in MEDIA or not 0 < len(tables) <= MAX_TABLES:
             return None
         samples = {path: listing.sample_table(f"{listing.root}/{path}") for path in tables}
         files = {path: self._list_files(f"{listing.root}/{path}", sample) for path, sample in samples.items()}
@@ -235,7 +235,7 @@ class TableBesideImages:
         # The test table of a competition lacks the label.
         labeled = {path: split for path, split in found.items() if samples[path].keys() >= samples[train].keys()}
         strength = self._weigh(train[len(wrapper) :], samples[train], files[train])
-        return Match("a table that names images", strength, None, {}, _choose_splits(listing, labeled))
+        return Match(f"a table that names {listing.contents}", strength, None, {}, _choose_splits(listing, labeled))
 
     def _list_files(self, table: str, sample: Mapping[str, list[str]]) -> list[list[str]]:
         """Return the relative paths of the sampled images, as one list for each column that names image files."""
@@ -271,7 +271,7 @@ def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: b
     Raises:
         DataError: If the file type is unsupported, the layout is ambiguous, or masks cannot be paired with images.
     """
-    if listing.contents not in (IMAGES, TEXTS):
+    if listing.contents not in (*MEDIA, TEXTS):
         raise explain_refusal(listing)
     layouts: list[ImagesBesideMasks | ClassFolders | TableBesideImages] = []
     if label != LABEL:
@@ -340,7 +340,7 @@ def find_mask_among_classes(match: Match) -> str | None:
 
 def explain_refusal(listing: Listing) -> DataError:
     """Build the error for a folder that matches no layout, with a summary of its files and the supported layouts."""
-    problem = "without labels" if listing.contents in (IMAGES, TEXTS) else "that sparkdl does not read"
+    problem = "without labels" if listing.contents in (*MEDIA, TEXTS) else "that sparkdl does not read"
     advice = f"{ADVICE} Object detection is not supported." if listing.contents == IMAGES else ADVICE
     if listing.masks:
         advice = f'Masks such as {min(listing.masks)} are not a class. To predict them, pass label="mask". {advice}'

@@ -1,4 +1,4 @@
-"""Search for the image files that a table's column names, in the folders beside the table file."""
+"""Search for the image or audio files that a table's column names, in the folders beside the table file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyarrow import fs
 from sparkdl._base.credentials import redact
 from sparkdl.data.layouts.contents import get_stem
 from sparkdl.data.layouts.words import find_split, names_images, names_masks
-from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.data.vision.values import MEDIA_NAME
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote
@@ -74,12 +74,12 @@ def find_named_files(table_path: str, names: Sequence[str]) -> NamedFiles | None
         The mapping from values to files, or None unless most values are distinct and name a file.
     """
     # Labels and counts may equal the stems of numbered files, but they repeat.
-    distinct_share = 0.5 if any(map(IMAGE_NAME.fullmatch, names)) else 0.9
+    distinct_share = 0.5 if any(map(MEDIA_NAME.fullmatch, names)) else 0.9
     if len(set(names)) <= distinct_share * len(names):
         return None
     found = _search(table_path, names, False)
     if found and found.paths is None:
-        is_file = [IMAGE_NAME.fullmatch(name) and os.path.isfile(os.path.join(found.folder, name)) for name in names]
+        is_file = [MEDIA_NAME.fullmatch(name) and os.path.isfile(os.path.join(found.folder, name)) for name in names]
         return found if 2 * sum(map(bool, is_file)) > len(names) else None
     return found
 
@@ -160,9 +160,9 @@ def _list_images(root: str, hints: frozenset[str]) -> dict[str, list[str]]:
         folder, is_promising = queue.popleft()
         scan = _scan(posixpath.join(root, folder))
         entries = list(islice(scan, PEEKED_ENTRIES if folder else 10 * PEEKED_ENTRIES))
-        if any(IMAGE_NAME.fullmatch(name) or (is_promising and is_folder) for name, is_folder in entries):
+        if any(MEDIA_NAME.fullmatch(name) or (is_promising and is_folder) for name, is_folder in entries):
             entries += scan
-        if files := sorted(name for name, _ in entries if IMAGE_NAME.fullmatch(name) and not name.startswith(".")):
+        if files := sorted(name for name, _ in entries if MEDIA_NAME.fullmatch(name) and not name.startswith(".")):
             images[folder] = files
         names = sorted(name for name, is_folder in entries if is_folder and not is_hidden(name) and "=" not in name)
         if folder.count("/") + 1 >= MAX_DEPTH or (folder and not is_promising and len(entries) > 1):

@@ -30,7 +30,7 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.data.spark.location import escape_glob
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.data.vision.values import MEDIA_NAME
 from sparkdl.errors import DataError
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
@@ -121,7 +121,7 @@ def read_folder(
         return None
     storage = None if options else _find_storage(spark, path)
     listing = _list_folder(spark, path, storage, options, list_telling_columns(spec, info, expected_columns))
-    if listing is None or (is_declared and listing.contents != contents.IMAGES):
+    if listing is None or (is_declared and listing.contents not in contents.MEDIA):
         return None
     if file_format in TEXT_FORMATS and not can_train(listing, spec, info, expected_columns):
         return None  # such as plots below a table
@@ -155,7 +155,7 @@ def resolve_path_columns(rows: DataFrame, table_path: str, spec: DataSpec | None
         if files is None or (files.paths is None and all(files.resolve(name) == name for name in sample)):
             continue
         columns = list(map(quote_column, rows.columns))
-        relative = F.when(is_relative & text.rlike(f"{IMAGE_NAME.pattern}$"), text)
+        relative = F.when(is_relative & text.rlike(f"{MEDIA_NAME.pattern}$"), text)
         if files.paths is not None:
             table = pa.table({KEY: list(files.paths), VALUE: list(files.paths.values())})
             rows = rows.join(F.broadcast(create_dataframe(rows.sparkSession, table)), text == F.col(KEY), "left")
@@ -180,13 +180,14 @@ def _join_labels(
 
     labels = examples.labels
     rows = load(labels)
-    if listing.contents == contents.IMAGES and not (examples.labels_are_paths or listing.masks):
+    if listing.contents in contents.MEDIA and not (examples.labels_are_paths or listing.masks):
         # A constant map by folder needs neither a job nor a join, whose size Spark could not estimate.
         # It would also label the masks in a folder.
         by_folder = {path[: path.rfind("/") + 1]: label for path, label in labels.items()}
         classes = F.from_json(F.lit(json.dumps(by_folder)), "map<string, string>")
         folder = F.regexp_replace(KEY, "[^/]+$", "")
-        rows = rows.where(F.col("path").rlike(f"{IMAGE_NAME.pattern}$") & F.map_contains_key(classes, folder))
+        name = contents.FILE_NAMES[listing.contents].pattern
+        rows = rows.where(F.col("path").rlike(f"{name}$") & F.map_contains_key(classes, folder))
         return rows.withColumn(VALUE, classes[folder])
     table = pa.table({KEY: list(labels), VALUE: pa.array(labels.values(), pa.string())})
     rows = rows.join(F.broadcast(create_dataframe(spark, table)), KEY)

@@ -16,6 +16,7 @@ from sparkdl.errors import DataError
 POSITION = "_sparkdl_position"
 PARTITION_ROWS = 1 << 33
 NOT_AN_IMAGE = "not an image"
+NOT_AUDIO = "not a recording"
 NOT_A_MASK = "not a mask of its image"
 NOT_A_CHAT = "not a usable chat"
 NOT_TAGS = "neither tags nor entities"
@@ -101,7 +102,8 @@ class InvalidRowCollector:
             self.bad[rows] = True
         example_value = example_value.item() if isinstance(example_value, np.generic) else example_value
         excerpt = example_value if isinstance(example_value, str) else repr(example_value)
-        limit = 2 * EXCERPT if reason in (NOT_AN_IMAGE, NOT_A_MASK, NOT_A_CHAT, NOT_TAGS) else EXCERPT  # for the cause
+        has_cause = reason in (NOT_AN_IMAGE, NOT_AUDIO, NOT_A_MASK, NOT_A_CHAT, NOT_TAGS)
+        limit = 2 * EXCERPT if has_cause else EXCERPT
         excerpt = excerpt if len(excerpt) <= limit else excerpt[: limit - 3] + "..."
         finding = InvalidRowSummary(len(rows), *self._locate(int(rows[0])), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})

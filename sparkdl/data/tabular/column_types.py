@@ -11,6 +11,7 @@ import pyarrow as pa
 from sparkdl._base.omissions import apply_default
 from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.quantities import is_time_span
+from sparkdl.data.tabular.kinds.audio import Audio
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
@@ -18,6 +19,7 @@ from sparkdl.data.tabular.kinds.events import Events, holds_events
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
+from sparkdl.data.tabular.kinds.speech import Speech
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, RawString, Tensor
 from sparkdl.data.tabular.kinds.times import Time
@@ -37,6 +39,8 @@ KINDS: dict[str, type[Kind]] = {
     "chat": Chat,
     "chat_part": ChatPart,
     "image": Image,
+    "audio": Audio,
+    "speech": Speech,
     "sparse_vector": SparseVector,
     "tensor": Tensor,
     "padded_tensor": PaddedTensor,

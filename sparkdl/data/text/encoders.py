@@ -15,6 +15,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping
 from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.kinds.audio import Audio
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
 from sparkdl.data.tabular.kinds.pretrained import (
@@ -24,16 +25,18 @@ from sparkdl.data.tabular.kinds.pretrained import (
     Text,
     select_pretrained,
 )
+from sparkdl.data.tabular.kinds.speech import Speech
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
-KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for kind in (Text, Image, Chat)}
+KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for kind in (Text, Image, Audio, Chat)}
 MODEL_INPUTS = {
     "text": "one column of texts or words, or two for pairs of texts",
     "image": "one column of images",
+    "audio": "one column of recordings",
     "chat": "prompts or chats",
 }
 
@@ -60,9 +63,8 @@ def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> 
     stored = next((kind for kind in select_pretrained(spec.columns).values() if kind.head), None)
     if spec.task_name or (spec.target == "values" and stored is None):
         return spec
-    if (stored or read_architecture(name, options.get("revision") or "")).modality != "chat":
-        return spec
-    return replace(spec, task=GENERATION)
+    is_chat = (stored or read_architecture(name, options.get("revision") or "")).modality == "chat"
+    return replace(spec, task=GENERATION) if is_chat or isinstance(stored, Speech) else spec
 
 
 def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
@@ -89,7 +91,9 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
         architecture = read_architecture(name, given.get("revision", ""))
         kind = KINDS_BY_MODALITY[architecture.modality]
         given.setdefault("tune", "lora" if architecture.takes_lora else "full")
-    if spec.has_answers != (kind is Chat):
+    if kind is Audio and spec.has_answers:
+        kind = Speech
+    if spec.has_answers != (kind in (Chat, Speech)):
         raise ConfigError(
             f'A language model has the task "generation", which no other model has; got {name!r} with the task '
             f"{spec.task_name or spec.task!r}. Omit the task, or choose another model."
@@ -151,9 +155,12 @@ def quantize_frozen_encoders(info: DataInfo) -> DataInfo:
 
 
 def set_generation_options(info: DataInfo, options: Mapping[str, Any]) -> DataInfo:
-    """Return the description of a language model's data with other arguments of its `Chat` kind."""
+    """Return the description of a language model's data with other arguments of its `Chat` or `Speech` kind."""
     if not info.spec.has_answers:
         raise ConfigError("with_generation needs a language model; this model generates no text. Call predict.")
+    kind = info.spec.columns[info.spec.features[0]]
+    if unsuited := options.keys() - {field.name for field in fields(kind)}:
+        raise ConfigError(f"{min(unsuited)} needs a model that transcribes speech, such as Whisper. Omit it.")
     return _attach_pretrained_encoders(info, info.encoders, **options)
 
 

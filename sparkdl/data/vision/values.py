@@ -1,22 +1,27 @@
-"""The forms in which a column holds images: file contents, paths, and the structs of Hugging Face and Spark."""
+"""The forms in which a column holds images or audio: file contents, paths, and Hugging Face's and Spark's structs."""
 
 from __future__ import annotations
 
+import io
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any
+from typing import Any, BinaryIO
 
 import pyarrow as pa
 from pyarrow import fs
 
+from sparkdl._base.audio import AUDIO_NAME
 from sparkdl._base.credentials import redact
 from sparkdl.data.io.arrow import is_binary_type, is_text
-from sparkdl.errors import InvalidValueError, SparkdlError
+from sparkdl.errors import InvalidValueError, MissingDependencyError, SparkdlError
 from sparkdl.storage.filesystems import arrow_filesystem
 
 NAME_CHARS = 64
 IMAGE_NAME = re.compile(r"(?is).*\.(jpe?g|jfif|a?png|gif|bmp|tiff?|webp|avif|hei[cf]|jp2|p[bgnp]m)")
+MEDIA_NAME = re.compile(f"(?is)({'|'.join(each.pattern.removeprefix('(?is)') for each in (IMAGE_NAME, AUDIO_NAME))})")
+BUFFER_BYTES = 1 << 20  # so that a decoder's small reads do not each become a request to a store
 # The first bytes of PNG, JPEG, GIF, TIFF, BMP, WebP, AVIF, HEIF, JPEG 2000 and Netpbm files.
 IMAGE_SIGNATURE = re.compile(
     rb"(?s)\x89PNG\r\n|\xff\xd8\xff|GIF8[79]a|II[*+]\0|MM\0[*+]|BM.{4}\0{4}|RIFF.{4}WEBP|.{4}ftyp(avi[fs]|hei|mif1)"
@@ -40,42 +45,49 @@ def load_image_value(value: bytes | str | Mapping[str, Any] | None) -> Any:
     Raises:
         ValueError: If a path does not lead to an image file.
     """
-    return _read_image_file(_unwrap(value)) if is_image_path(value) else _unwrap(value) or None
+    if not is_image_path(value):
+        return unwrap_file(value) or None
+    with open_named_file(
+        unwrap_file(value), IMAGE_SIGNATURE, "not an image file; expected PNG, JPEG or similar"
+    ) as file:
+        return file.read()
 
 
 def is_image_path(value: object) -> bool:
     """Return whether `load_image_value` would open a file for this value."""
-    return isinstance(inner := _unwrap(value), str) and bool(inner)
+    return isinstance(inner := unwrap_file(value), str) and bool(inner)
 
 
 def describe_image_value(value: bytes | str | Mapping[str, Any]) -> str:
-    """Name an image in a message. Of a long path, only the end is kept."""
+    """Name an image or a recording in a message. Of a long path, only the end is kept."""
     if isinstance(value, bytes):
         return f"{len(value)} bytes"
-    name = str(redact(value if isinstance(value, str) else value.get("origin") or value.get("path") or "an image"))
+    name = str(redact(value if isinstance(value, str) else value.get("origin") or value.get("path") or "the value"))
     return name if len(name) <= NAME_CHARS else f"...{name[3 - NAME_CHARS :]}"
 
 
-def _unwrap(value: Any) -> Any:
+def unwrap_file(value: Any) -> Any:
+    """Return the content or else the path in a struct {bytes, path}, and any other value as it is."""
     return value["bytes"] or value["path"] if isinstance(value, Mapping) and "bytes" in value else value
 
 
-def _read_image_file(path: str) -> bytes:
-    """Read a file, unless it is no image: a path in the data must not bring other content into a message."""
+@contextmanager
+def open_named_file(path: str, signature: re.Pattern[bytes], refusal: str) -> Iterator[BinaryIO]:
+    """Open a file that begins with `signature`, or raise ValueError. Other content must not reach a message."""
     if re.match(r"(?i)https?:", path):
-        raise InvalidValueError("web addresses are not fetched. Download the images first")
+        raise InvalidValueError("web addresses are not fetched. Download the files first")
     folder, slash, name = path.rpartition("/")
     try:
         filesystem, root = _open_store(folder) if "://" in folder else arrow_filesystem(folder + slash or ".")
         location = f"{root.rstrip('/')}/{name}"
         if not filesystem.get_file_info(location).is_file:
             raise InvalidValueError("no such file. Check the path, and that every worker can read it")
-        with filesystem.open_input_file(location) as file:
-            if not IMAGE_SIGNATURE.match(file.read(16)):
-                raise InvalidValueError("not an image file; expected PNG, JPEG or similar")
+        with io.BufferedReader(filesystem.open_input_file(location), BUFFER_BYTES) as file:
+            if not signature.match(file.read(16)):
+                raise InvalidValueError(refusal)
             file.seek(0)
-            return bytes(file.read())
-    except MemoryError:  # Arrow's is also an ArrowException
+            yield file
+    except MemoryError, MissingDependencyError:  # Arrow's MemoryError is also an ArrowException
         raise
     except (OSError, pa.ArrowException, SparkdlError) as e:
         raise InvalidValueError(str(redact(str(e)))) from e

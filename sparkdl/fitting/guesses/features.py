@@ -83,7 +83,11 @@ def select_features(
     features: Kinds = {}
     lost: list[ColumnProfile] = []
     for column in (column for column in columns if column.name not in skipped):
-        kind = {"kind": "chat"} if given.task == GENERATION else choose_kind(column, given, is_alone)
+        kind = (
+            {"kind": "chat"}
+            if given.task == GENERATION and not column.is_audio
+            else choose_kind(column, given, is_alone)
+        )
         if kind is None and given.features and not given.checks_types:
             kind = {"kind": "other"}
         if reason := explain_unusable(column, kind, given.unlabeled_task):
@@ -141,7 +145,7 @@ def _resolve_files(
         return list(columns), {} if given.features else dict.fromkeys(paths + names, "it names the image files"), []
     warnings = [f"column {name!r} names files, but is read as strings: no such images are found" for name in names]
     has_features = any(not column.is_row_id and column.name not in paths + ids + names for column in columns)
-    if given.takes_images or not has_features:
+    if given.takes_images or given.modality == "audio" or not has_features:
         images = paths or ids
     elif given.stored_features or not given.reads_table or given.unlabeled_task:
         images = [name for name in paths + ids if name in given.stored_images or (name in paths and given.features)]
@@ -180,6 +184,10 @@ def _find_main_input(
     if has_nested:
         keys |= {column.name for column in columns if given.was_left_out(column.name) and not column.lists}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
+    sounds = [column.name for column in columns if column.is_audio]
+    if given.modality == "audio" or (sounds and given.task == GENERATION and not given.modality):
+        reason = f"{given.network or 'the model'} reads only audio"
+        return None, {column.name: reason for column in columns if column.name not in sounds}
     if given.takes_images and images:
         reason = f"{given.network or given.task or 'the network'} reads only images"
         return None, {column.name: reason for column in columns if column.name not in images}
@@ -362,9 +370,9 @@ def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: Dat
     names = [c.name for c in used if c.holds == "file names" and c.is_distinct and c.kind == "category"]
     if names and not given.has_columns and all(column.is_row_id or column.name in names for column in used):
         raise DataError(
-            f"A model cannot learn from the names of files; column {names[0]!r} holds such names, and no images are "
-            "found by them. Put the images in a folder beside the table, or give their full paths. Convert other "
-            "files, such as audio, to a column of lists of numbers."
+            f"A model cannot learn from the names of files; column {names[0]!r} holds such names, and no images or "
+            "recordings are found by them. Put the files in a folder beside the table, or give their full paths. "
+            "Convert other files to a column of lists of numbers."
         )
     lost = [column.name for column in columns if column.name not in features and is_list(column.type)]
     if lost and all(column.is_key and column.is_distinct for column in used) and given.reads_contents:

@@ -1,4 +1,4 @@
-"""Detection of columns that hold image files or file names."""
+"""Detection of columns that hold image or audio files, or file names."""
 
 from __future__ import annotations
 
@@ -8,25 +8,27 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
+from sparkdl._base.audio import AUDIO_NAME, AUDIO_SIGNATURE
 from sparkdl.data.io.arrow import is_spark_image_type, is_text
 from sparkdl.data.io.image_files import find_table_folder
 from sparkdl.data.layouts.named_files import find_named_files
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files
+from sparkdl.data.tabular.kinds.audio import holds_samples
+from sparkdl.data.vision.values import IMAGE_SIGNATURE, MEDIA_NAME, holds_image_files, unwrap_file
 
 FileContent = Literal["images", "image paths", "image ids", "file names"]
 
 SAMPLE_VALUES = 50
 IMAGE_WORD = re.compile(r"(?i)(image|img|photo|picture|file)(_?(name|number|no))?$")
-OTHER_FILE_NAME = re.compile(r"(?is).+\.(wav|mp[34]|flac|ogg|m4a|avi|mov|mkv|dcm|nii(\.gz)?|np[yz]|mat|h5|pt|pdf|txt)")
+OTHER_FILE_NAME = re.compile(r"(?is).+\.(mp4|avi|mov|mkv|dcm|nii(\.gz)?|np[yz]|mat|h5|pt|pdf|txt)")
 
 
 def find_file_content(name: str, column: pa.Array, table_path: str) -> FileContent | None:
     """Classify a column as images, image paths, image ids or file names, or return None for any other column.
 
-    File names are looked up beside the table at `table_path`.
+    Recordings count as images here. File names are looked up beside the table at `table_path`.
     """
-    if is_spark_image_type(column.type):
+    if is_spark_image_type(column.type) or holds_samples(column.type):
         return "images"
     content = _classify_values(column, table_path) if holds_image_files(column.type) else None
     # Any integers may equal the names of numbered files, so only a column named like an id or an image counts.
@@ -39,13 +41,27 @@ def find_file_content(name: str, column: pa.Array, table_path: str) -> FileConte
     return content
 
 
+def holds_audio(column: pa.Array, content: FileContent | None, table_path: str) -> bool:
+    """Return whether most files are recordings, in a column for which `find_file_content` has returned `content`."""
+    if content in (None, "file names") or is_spark_image_type(column.type) or holds_samples(column.type):
+        return holds_samples(column.type)
+    values = _sample_values(column)
+    if content == "image ids" and (files := find_named_files(table_path, list(map(str, values)))):
+        values = [files.resolve(str(value)) for value in values]
+    found = [AUDIO_SIGNATURE.match(v) if isinstance(v, bytes) else AUDIO_NAME.fullmatch(str(v)) for v in values]
+    return 2 * sum(map(bool, found)) > sum(map(bool, values))
+
+
+def _sample_values(column: pa.Array) -> list[Any]:
+    return list(map(unwrap_file, column.drop_null()[:SAMPLE_VALUES].to_pylist()))
+
+
 def _classify_values(column: pa.Array, table_path: str) -> FileContent | None:
-    values: list[Any] = column.drop_null()[:SAMPLE_VALUES].to_pylist()
-    values = [value["bytes"] or value["path"] if isinstance(value, dict) else value for value in values]
+    values = _sample_values(column)
     half = sum(map(bool, values)) / 2
     strings = [value for value in values if isinstance(value, str)]
-    contents = [value for value in values if isinstance(value, bytes) and IMAGE_SIGNATURE.match(value)]
-    paths = list(filter(IMAGE_NAME.fullmatch, strings))
+    contents = [v for v in values if isinstance(v, bytes) and (IMAGE_SIGNATURE.match(v) or AUDIO_SIGNATURE.match(v))]
+    paths = list(filter(MEDIA_NAME.fullmatch, strings))
     if len(contents) + len(paths) <= half:
         return "file names" if len(list(filter(OTHER_FILE_NAME.fullmatch, strings))) > half else None
     if contents or pa.types.is_struct(column.type):

@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.stats.input_profile import is_image_shape
+from sparkdl.data.tabular.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.fitting.guesses.lists import TOKEN_NAME, ListProfile
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection
@@ -25,6 +26,8 @@ WORDS_NAME = re.compile(r"(?i)(.*[_ .])?(words|text|sentence)")
 
 def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict[str, Any] | None:
     """Return a feature's kind, as in [data.columns], or None if the column cannot be a feature."""
+    if column.holds == "images" and column.is_audio:
+        return {"kind": "audio", "encoder": DEFAULT_AUDIO_ENCODER}
     if column.holds == "images":
         return {"kind": "image", "encoder": DEFAULT_ENCODER}
     if column.holds == "vector" and is_alone and (column.kind is None or given.declares_array):

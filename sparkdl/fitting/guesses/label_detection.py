@@ -5,6 +5,7 @@ All entry points of `fit` call `detect_task`. Any other task follows from the lo
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 import numpy as np
@@ -28,6 +29,8 @@ from sparkdl.fitting.guesses.targets import refuse_entity_tags
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import MULTILABEL
 
+TRANSCRIPT_NAME = re.compile(r"(?i)(.*_)?(transcript(ion)?|sentence|text)")
+MIN_TRANSCRIPTS = 20  # fewer single words may be classes that happen not to repeat
 MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; the others are reported as invalid
 
 
@@ -46,6 +49,10 @@ def detect_task(
         given = given._replace(modality=read_architecture(given.network or "").modality)
     if given.modality == "chat" and given.task not in (None, GENERATION):
         raise ConfigError(f"A language model has the task {GENERATION!r}; got {given.task!r}. Omit the task.")
+    if given.modality == "audio":
+        is_spoken = not given.task and len(spec.label_columns) == 1 and _holds_transcripts(spec.label_name, sample)
+        if is_spoken or given.task == GENERATION:
+            return given._replace(task=GENERATION)
     has_masks = has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path)))
     tagged = _find_tagged_column(sample, spec.label_name, names, given) if may_tag(spec, given) else None
     task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
@@ -55,6 +62,15 @@ def detect_task(
     if has_masks:  # of the listed columns, only the images are read
         return given._replace(task=task, features=())
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
+
+
+def _holds_transcripts(name: str, sample: pa.Table) -> bool:
+    """Return whether the labels of recordings are transcripts: by their name, or as strings that rarely repeat."""
+    if name not in sample.column_names or not is_text(sample[name].type):
+        return False
+    texts = sample[name].drop_null().to_pylist()
+    is_telling = len(texts) >= MIN_TRANSCRIPTS or 2 * sum(len(text.split()) > 2 for text in texts) > len(texts)
+    return bool(TRANSCRIPT_NAME.fullmatch(name)) or (is_telling and len(set(texts)) > MOST_ROWS * len(texts))
 
 
 def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:

@@ -37,7 +37,7 @@ from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text.words import count_words
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.files import FileContent, find_file_content
+from sparkdl.fitting.guesses.files import FileContent, find_file_content, holds_audio
 from sparkdl.fitting.guesses.lists import MAX_VALUES, ListProfile, profile_lists
 
 Content = FileContent | Literal["values", "file metadata", "vector", "array", "recording", "tokens", "other"]
@@ -79,6 +79,7 @@ class ColumnProfile:
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
         spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.
         distinct_values: The number of distinct integers, strings or times in the sample.
+        is_audio: Whether the files that `holds` calls images are recordings.
         filled_rows: The number of sampled rows with a value other than an empty list.
     """
 
@@ -98,6 +99,7 @@ class ColumnProfile:
     may_hold_codes: bool = False
     spells_chats: bool = False
     distinct_values: int = 0
+    is_audio: bool = False
     filled_rows: int = 0
 
     @property
@@ -134,14 +136,16 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
     is_discrete = _is_discrete(dtype) and kind != "text"
     distinct_values = len(values.unique()) if _is_discrete(dtype) else 0
     is_distinct = _is_discrete(dtype) and distinct_values == len(values)
+    content = find_file_content(name, values, path)
     return ColumnProfile(
         name,
         dtype,
-        find_file_content(name, values, path) or ("values" if kind else "other"),
+        content or ("values" if kind else "other"),
         kind,
         longest_text=_count_most_words(values) if is_text(dtype) else 0,
         distinct_values=distinct_values,
         is_distinct=is_distinct,
+        is_audio=holds_audio(values, content, path),
         is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
         counts_rows=is_distinct and pa.types.is_integer(dtype) and _resemble_row_numbers(values),
         is_saved_index=_is_saved_index(name, sample),

@@ -38,7 +38,7 @@ MAX_EXACT_INTEGER = 2**53  # in float64
 Markers = Sequence[str]  # the strings that mean a missing value
 State = Mapping[str, Any]  # the output of `Feature.export_fitted_state`
 ValueEncoder = Callable[[Any], Sequence[float]]  # from one raw value to its network inputs
-ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "nothing"]
+ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "audio", "nothing"]
 # How a column is used, which limits its formats. "code" is a category or key that may be an integer. "verbatim" is
 # parsed later by the feature encoder. "clock" is a time for a model without a time zone. "unused" is only copied.
 Role = Literal["any", "number", "time", "clock", "code", "text", "verbatim", "unused"]
@@ -280,7 +280,7 @@ class Feature(ABC):
         """Return what the caller of an ONNX model needs to encode the column, or raise NotImplementedError."""
         if self.column.is_variable_length:
             raise NotImplementedError(
-                "text, image and sparse vector columns have no ONNX equivalent. Serve the model through MLflow."
+                "text, image, audio and sparse vector columns have no ONNX equivalent. Serve the model through MLflow."
             )
         return {}
 

@@ -1,0 +1,118 @@
+"""The audio decoder, which reads a recording of any length in blocks."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import math
+import re
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import suppress
+from operator import itemgetter
+from typing import Any, BinaryIO
+
+import numpy as np
+
+from sparkdl._base.typing import Array
+from sparkdl.errors import InvalidValueError, require_package
+
+# The content of a file, an open file, or the struct {array, sampling_rate} of Hugging Face datasets.
+type Recording = bytes | BinaryIO | Mapping[str, Any]
+
+AUDIO_NAME = re.compile(r"(?is).*\.(wav|mp3|flac|og[ga]|opus|m4a|aac|aiff?|au|wma|caf|w64)")
+# The first bytes of WAV, FLAC, Ogg, MP3, AIFF, AU, CAF and Wave64 files.
+AUDIO_SIGNATURE = re.compile(
+    rb"(?s)(RIF[FX]|RF64).{4}WAVE|fLaC|OggS|ID3[\2-\4]|\xff[\xe2\xe3\xf2-\xf5\xfa-\xfd]|FORM.{4}AIF|\.snd|caff\0|riff\."
+)
+FORMATS = "WAV, FLAC, MP3 or Ogg"
+BLOCK_FRAMES = 1 << 16
+MIN_RATE = 1000  # in Hz
+# libsndfile reads what is left of a truncated WAV or Ogg file, and only logs that.
+MISSING_DATA = re.compile(r"(?:data|SSND) : (\d+) \(should be (\d+)\)")
+CUT_PAGE = "lacks an end-of-stream bit.\nOgg: Junk after the last page"
+UNKNOWN_SIZE = 0x7FFF0000  # from which a declared size is the placeholder of a program that wrote to a pipe
+MP3_LENGTH_HEADER = re.compile(rb"\0{8}(Xing|Info)\0{3}")  # without which libsndfile only estimates the length
+HEADER_BYTES = 4096
+
+
+def iter_samples(recording: Recording, rate: int) -> Iterator[Array]:
+    """Yield a recording as blocks of float32 samples at `rate` Hz. Its channels are averaged.
+
+    Raises:
+        ValueError: If the data is not a recording, or is damaged.
+        MissingDependencyError: If the `audio` extra is not installed.
+    """
+    soundfile, soxr = _import_libraries()
+    try:
+        for own_rate, blocks in itertools.groupby(_iter_blocks(recording), itemgetter(0)):
+            if not own_rate >= MIN_RATE:
+                raise InvalidValueError(f"its sampling rate must be at least {MIN_RATE} Hz; got {own_rate}")
+            resampler = soxr.ResampleStream(own_rate, rate, 1)
+            for _, block in blocks:
+                if not np.isfinite(block).all():
+                    raise InvalidValueError("its samples must be finite; got NaN or an infinity")
+                yield block if own_rate == rate else resampler.resample_chunk(block)
+            yield resampler.resample_chunk(np.empty(0, np.float32), last=True)
+    except soundfile.LibsndfileError as e:
+        raise InvalidValueError(f"the file is damaged, or is not {FORMATS} (libsndfile error {e.code})") from e
+
+
+def measure_seconds(recording: Recording) -> float:
+    """Return the duration that a recording's header gives, or 0 if it gives none or is damaged."""
+    if isinstance(recording, Mapping):
+        return len(recording["array"]) / (recording["sampling_rate"] or math.inf)
+    soundfile, _ = _import_libraries()
+    with suppress(soundfile.LibsndfileError), soundfile.SoundFile(_rewind(recording)) as sound:
+        return float(sound.frames < UNKNOWN_SIZE and sound.frames / sound.samplerate)
+    return 0.0
+
+
+def _import_libraries() -> tuple[Any, Any]:
+    with require_package("'sparkdl[audio]'", "Decoding audio"):
+        import soundfile
+        import soxr
+    return soundfile, soxr
+
+
+def _rewind(recording: bytes | BinaryIO) -> BinaryIO:
+    file = io.BytesIO(recording) if isinstance(recording, bytes) else recording
+    file.seek(0)
+    return file
+
+
+def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
+    """Yield blocks of one channel, each after its sampling rate."""
+    if isinstance(recording, Mapping):
+        samples = np.asarray(recording["array"], np.float32)
+        for start in range(0, len(samples), BLOCK_FRAMES):
+            yield recording["sampling_rate"], samples[start : start + BLOCK_FRAMES].copy()
+        return
+    file = _rewind(recording)
+    while (yield from _iter_file_blocks(file)):
+        file = io.BytesIO(file.read())
+
+
+def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, bool]:
+    """Yield the blocks of a file. Return whether MP3 frames follow the length that libsndfile has read or estimated."""
+    with _import_libraries()[0].SoundFile(file) as sound:
+        has_length = sound.format != "MP3" or MP3_LENGTH_HEADER.search(_peek(file, -HEADER_BYTES))
+        sound.seekable = lambda: False  # soundfile would seek after each block, which disturbs MP3 and FLAC decoders
+        frames = 0
+        while len(block := sound.read(min(BLOCK_FRAMES, sound.frames - frames), "float32", always_2d=True)):
+            frames += len(block)
+            yield sound.samplerate, block.mean(axis=1)
+        declared, actual = map(int, (MISSING_DATA.findall(sound.extra_info) or [(0, 0)])[0])
+        is_short = actual + 1 < declared < UNKNOWN_SIZE or (has_length and frames < 0.99 * sound.frames < UNKNOWN_SIZE)
+        if is_short or CUT_PAGE in sound.extra_info or (not frames and file.seek(0, io.SEEK_END) > HEADER_BYTES):
+            raise InvalidValueError(f"the file is truncated after {frames / sound.samplerate:.1f} seconds")
+        rest = _peek(file, 0)
+        return sound.format == "MP3" and len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest) is not None
+
+
+def _peek(file: BinaryIO, offset: int) -> bytes:
+    """Return `HEADER_BYTES` bytes at an offset from the file's position, which stays."""
+    position = file.tell()
+    file.seek(max(0, position + offset))
+    content = file.read(HEADER_BYTES)
+    file.seek(position)
+    return content
