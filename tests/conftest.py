@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ[_name] = "1"  # set before NumPy is imported, for deterministic results
 os.environ.setdefault("SPARKDL_COMPILED", "1")  # tiny fits would otherwise leave the kernels untested
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > 86_400:  # a timeout of weeks overflows in the reference libraries
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "86400"
 
 # Full garbage collections are rare, because each one visits all collected tests and all cached syntax trees.
 gc.set_threshold(*gc.get_threshold()[:2], 200)

@@ -115,7 +115,7 @@ class HubModel:
             cached = self._find_cached_listing()
         is_enough = cached and (cached["files"] or any(self.folder.glob(f"snapshots/{cached['commit']}/*.safetensors")))
         options = (ONE_ATTEMPT if is_enough else RETRIES) | ({"auth": login} if login else {})
-        options["timeout"] = min(max(options["timeout"], _get_constants().HF_HUB_ETAG_TIMEOUT), MAX_TIMEOUT_S)
+        options["timeout"] = max(options["timeout"], _get_constants().HF_HUB_ETAG_TIMEOUT)
         try:  # HfApi.model_info would not wait out a rate limit
             response = http.http_backoff("GET", url, headers=http.build_hf_headers(), **options)
             http.hf_raise_for_status(response)
@@ -190,4 +190,7 @@ class HubModel:
 
 
 def _get_constants() -> Any:
-    return import_optional_module("huggingface_hub.constants")
+    """Return the settings of huggingface_hub. Its downloads ignore a timeout argument, so limit theirs in place."""
+    constants = import_optional_module("huggingface_hub.constants")
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_S)
+    return constants

@@ -121,7 +121,7 @@ def test_a_rate_limit_is_waited_out(hub, waits, limited):
 
 def test_a_timeout_of_many_years_is_no_error(hub, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 10**10)
-    assert ModelSource("tiny/bert", None).revision == COMMIT
+    assert pretrained.load("tiny/bert").revision == COMMIT
 
 
 @pytest.mark.parametrize("status", [500, 503])
