@@ -10,13 +10,19 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.compiled.dispatch import are_kernels_enabled
+from sparkdl.compiled.precision import uses_bfloat16
+from sparkdl.nn._autodiff.passes import iter_parameters
 from sparkdl.nn.generation import CACHE_GROWTH, CACHE_VALUES, iter_batches
 from sparkdl.nn.layer import Ctx, Params
 from sparkdl.nn.layers.encoder_decoder import CrossAttentionPass, EncoderDecoder
 from sparkdl.nn.layers.packed_attention import bucket_relative_distances
 from sparkdl.ops.cached_attention import attend_to_cache
+from sparkdl.ops.epilogue import PackedMatrix
 from sparkdl.ops.int8 import Int8Matrix, apply_linear
 
+STEP_PRODUCTS = ("qkv", "out", "cross_query", "cross_out", "up", "down")  # whose few rows gain from packed weights
+MIN_PACKING_ROWS = 4  # fewer have too few steps to repay packing
 # The int8 output layer of each quantized model, which stores only the float embeddings. The key is one of its matrices.
 _OUTPUT_LAYERS = WeakKeyDictionary[Int8Matrix, Int8Matrix]()
 
@@ -27,7 +33,7 @@ class Memory:
 
     Attributes:
         net: The model.
-        p: Its parameters.
+        p: Its parameters, as `_prepare_products` returns them.
         caches: Each block's keys and values (2, S, heads, d) of all rows.
         starts: Each row's first slot in the caches.
         counts: Each row's number of slots.
@@ -50,13 +56,33 @@ class Memory:
 
 def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1) -> Iterator[tuple[Array, Memory]]:
     """Run the encoder on its inputs `sources`, in batches that fit the cache. Yield each batch's rows and `Memory`."""
-    blocks = [block for own in (p, p["encoder"]) for name, block in own.items() if name.startswith("block_")]
-    if net.lora_rank and not any(each["lora_B"].any() for b in blocks for each in b.values() if "lora_B" in each):
+    if net.lora_rank and not any(value.any() for path, value, _ in iter_parameters(p) if path[-1] == "lora_B"):
         net = replace(net, lora_rank=0)  # the adapters are untrained
+    p = _prepare_products(net, p, packs=len(sources) >= MIN_PACKING_ROWS)
     # Each step reads all weights, so a larger model needs more rows to be efficient.
     capacity = max(CACHE_VALUES, sum(inputs * outputs for inputs, outputs in net.dense_weight_shapes.values()))
     for rows in iter_batches(net, net.encoder._count_tokens(sources) + (beams - 1) * CACHE_GROWTH, capacity):
         yield rows, _encode(net, p, sources[rows])
+
+
+def _prepare_products(net: EncoderDecoder, p: Params, packs: bool) -> Params:
+    """Return the parameters with the output layer as "logits", and with `packs` as many packed matrices as fit."""
+    W = net.get_output_table(p).T
+    if isinstance(key := p["block_0"]["qkv"]["W"], Int8Matrix):
+        W = _OUTPUT_LAYERS.get(key) or _OUTPUT_LAYERS.setdefault(key, type(key).quantize(W.copy()))
+    room = CACHE_VALUES * (packs and are_kernels_enabled(W.dtype) and not uses_bfloat16(W.dtype))
+
+    def pack(dense: Params) -> Params:
+        nonlocal room
+        if not isinstance(dense["W"], np.ndarray) or dense["W"].size > room:
+            return dense
+        room -= dense["W"].size
+        return {**dense, "W": PackedMatrix(dense["W"])}
+
+    prepared = {**p, "logits": pack({"W": W})}
+    for block in (f"block_{i}" for i in range(net.depth)):
+        prepared[block] = {**p[block], **{name: pack(p[block][name]) for name in STEP_PRODUCTS}}
+    return prepared
 
 
 def _encode(net: EncoderDecoder, p: Params, sources: Array) -> Memory:
@@ -94,10 +120,7 @@ class Decoding:
             self._allocate_slots()
             h = p["tokens"]["E"][self.tokens[:, position] + 1] + net.embed_positions(p, position)
             y = _Step(self, position).run_blocks(p, h)
-        W = net.get_output_table(p).T
-        if isinstance(key := p["block_0"]["qkv"]["W"], Int8Matrix):
-            W = _OUTPUT_LAYERS.get(key) or _OUTPUT_LAYERS.setdefault(key, type(key).quantize(W.copy()))
-        return apply_linear(y * net.logit_scale, W)
+        return apply_linear(y * net.logit_scale, p["logits"]["W"])
 
     def extend(self, parents: Array, tokens: Array) -> None:
         """Continue the sequences `parents` with these tokens, and drop all others. A row keeps all or no beams."""

@@ -59,6 +59,19 @@ def pack_columns(W: Array, scale: Array, groups: int = 1) -> Array:
     return panels
 
 
+class PackedMatrix:
+    """A copy of the weights W (K, M) in the layout of `pack_columns`, for repeated products with few rows."""
+
+    def __init__(self, W: Array) -> None:
+        self.zeros = np.zeros(W.shape[1], W.dtype)
+        self.panels = pack_columns(W, self.zeros + 1)
+
+    def multiply(self, x: Array, bias: Array | None) -> Array:
+        """Compute x @ W + bias (R, M) for x (R, K)."""
+        bias = self.zeros if bias is None else bias
+        return convolve_packed(x[:, None, None], self.panels, Window((1, 1)), bias, NO_EPILOGUE)[:, 0, 0]
+
+
 @dispatch_to("sparkdl.ops.fast.epilogue")
 def convolve_packed(x: Array, panels: Array, win: Window, bias: Array, epilogue: Epilogue) -> Array:
     """Convolve x (N, H, W, C) with the filters that `pack_columns` has packed, and add the bias and the epilogue."""

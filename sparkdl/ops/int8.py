@@ -16,7 +16,7 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, get_int8_register_bytes
 from sparkdl.compiled.dispatch import are_kernels_enabled
-from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue
+from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, PackedMatrix, apply_epilogue
 from sparkdl.ops.matmul import matmul
 from sparkdl.ops.window import Window, view_sliding_windows
 
@@ -129,9 +129,9 @@ def has_int8_kernel(dtype: Any) -> bool:
     return are_kernels_enabled(dtype) and get_int8_register_bytes() > 0
 
 
-def apply_linear(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> Array:
-    """Compute x @ W + bias (R, M) for x (R, K) and float or int8 weights W (K, M)."""
-    return W.multiply(x, bias) if isinstance(W, Int8Matrix) else matmul(x, W, bias=bias)
+def apply_linear(x: Array, W: Array | Int8Matrix | PackedMatrix, bias: Array | None = None) -> Array:
+    """Compute x @ W + bias (R, M) for x (R, K) and float, int8 or packed weights W (K, M)."""
+    return W.multiply(x, bias) if isinstance(W, Int8Matrix | PackedMatrix) else matmul(x, W, bias=bias)
 
 
 @dispatch_to("sparkdl.ops.fast.int8")

@@ -37,7 +37,9 @@ CLASSES = {
     "words": "AutoModelForTokenClassification",
     "images": "AutoModelForImageClassification",
     "answers": "AutoModelForCausalLM",
+    "seq2seq": "AutoModelForSeq2SeqLM",  # also the head "answers", of an encoder-decoder model
 }
+GENERATORS = ("answers", "seq2seq")
 SETTINGS = {  # which some family of transformers applies
     "rope_scaling": {"rope_type": "linear", "factor": 2.0},
     "attn_logit_softcapping": 1.0,
@@ -54,6 +56,8 @@ SETTINGS = {  # which some family of transformers applies
 
 
 def list_heads(row):
+    if (family := ARCHITECTURES[row.model_type]).generator_classes and family.modality == "chat":
+        return ["seq2seq"] + ["texts"] * bool(family.sequence_classifier)
     if row.tokenizer in ("chat", "image"):
         return ["answers" if row.tokenizer == "chat" else "images"]
     return [""] * bool(row.pooling) + ["texts", "words"] * (ARCHITECTURES[row.model_type].modality == "text")
@@ -88,6 +92,8 @@ def run_module(module, folder, head, texts=ALL_TEXTS):
         losses = -module(ids).logits.log_softmax(2)[:, :-1].gather(2, ids[:, 1:, None])[..., 0]
         is_answer = torch.arange(ids.shape[1]) >= 8
         return np.where(is_answer, -ids - 1, ids + 1), torch.nn.functional.pad(losses, (1, 0)) * is_answer
+    if head == "seq2seq":
+        return run_encoder_decoder(module, [(300, 3), (2, 200), (9, 9)] if texts is ALL_TEXTS else [(9, 20)])
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     stripped = [text.strip() for text in texts]
     batch = tokenizer(stripped, padding="max_length", truncation=True, max_length=LENGTH, return_tensors="pt")
@@ -95,7 +101,21 @@ def run_module(module, folder, head, texts=ALL_TEXTS):
     return None, logits * batch.attention_mask[..., None] if head == "words" else logits
 
 
+def run_encoder_decoder(module, sizes):
+    """Return sparkdl's input for random prompts and answers of these sizes, and transformers' token losses."""
+    rng = np.random.default_rng(0)
+    x = np.zeros((len(sizes), max(map(sum, sizes))), int)
+    losses = torch.zeros(x.shape)
+    for row, (start, count) in enumerate(sizes):
+        prompt, answer = (torch.tensor(rng.integers(4, 40, size)) for size in (start, count))
+        x[row, : start + count] = torch.cat([prompt + 1, -answer - 1])
+        logits = module(prompt[None], labels=answer[None]).logits[0]
+        losses[row, start : start + count] = torch.nn.functional.cross_entropy(logits, answer, reduction="none")
+    return x, losses
+
+
 def load_encoder(folder, head):
+    head = "answers" if head in GENERATORS else head
     return load_from_source(ModelSource(str(folder), None), None if head == "images" else LENGTH, head=head)
 
 
@@ -158,10 +178,27 @@ def test_greedy_answers_agree_across_the_end_of_a_window(name, tmp_path):
     assert generate_tokens(*encoder._network, prompts[-1:], 12, [3]) == expected[-1:]
 
 
+@pytest.mark.parametrize("name", [name for name, row in ROWS.items() if "seq2seq" in list_heads(row)])
+def test_the_answers_of_an_encoder_decoder_agree(name, tmp_path):
+    write_family(ROWS[name], tmp_path, CLASSES["seq2seq"])
+    module = load_module(tmp_path, "seq2seq")
+    prompts = [" " + text for text in ALL_TEXTS[:-1]]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path)
+    unspelled = list(range(len(tokenizer), module.config.vocab_size))
+    module.generation_config.update(max_length=9, repetition_penalty=2.0, suppress_tokens=unspelled)
+    module.save_pretrained(tmp_path)
+    model = sparkdl.from_pretrained(tmp_path)
+    for options in ({}, {"num_beams": 3, "no_repeat_ngram_size": 1}):
+        tokens = module.generate(**tokenizer(prompts, padding=True, return_tensors="pt"), **options)
+        expected = tokenizer.batch_decode(tokens, skip_special_tokens=True)
+        assert len(set(expected)) > 1
+        assert model.with_generation(**options).predict_labels(pd.DataFrame({"prompt": prompts})).tolist() == expected
+
+
 def fit_by_name(folder, head):
     """Return a model that is fine-tuned with int8 base weights, and its training rows."""
     options = {"epochs": 2, "training": INT8, **QUIET}
-    if head == "answers":
+    if head in GENERATORS:
         rows = make_answers(12, 0).to_pandas()
         return sparkdl.fit(rows, str(folder), label="y", features="prompt", optimizer={"lr": 0.01}, **options), rows
     if head == "words":
@@ -176,7 +213,8 @@ def fit_by_name(folder, head):
 @pytest.mark.parametrize(("name", "head"), CASES)
 def test_a_fine_tuned_model_is_stored_quantized_and_exported(name, head, tmp_path):
     base, out = tmp_path / name, tmp_path / "out"
-    write_family(ROWS[name], base, CLASSES[head if head == "answers" else ""])
+    has_own_class = head in GENERATORS or name == "bart"  # whose plain model generates text
+    write_family(ROWS[name], base, CLASSES[head if has_own_class else ""])
     if head:
         model, rows = fit_by_name(base, head)
     else:

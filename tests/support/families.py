@@ -22,6 +22,9 @@ LONG_ROPE = {"rope_type": "longrope", "short_factor": [1, 1.1, 1.5, 2, 3, 4], "l
 PHI_4 = {"rope_parameters": LONG_ROPE, "partial_rotary_factor": 0.75, "max_position_embeddings": 131_072}
 MODERN = {"num_hidden_layers": 4, "pad_token_id": 0, "cls_token_id": 1, "sep_token_id": 2}
 MODERN |= {"bos_token_id": 1, "eos_token_id": 2}
+T5 = {"d_kv": 8, "d_ff": 72, "num_decoder_layers": 1, "decoder_start_token_id": 0, "initializer_factor": 0.5}
+UNTIED = {"feed_forward_proj": "gated-gelu", "tie_word_embeddings": False}
+BART = {"encoder_ffn_dim": 72, "decoder_ffn_dim": 80, "decoder_layers": 2, "decoder_attention_heads": 2}
 
 
 class Row(NamedTuple):
@@ -61,6 +64,10 @@ ROWS = {
     "granite4": Row("granitemoehybrid", "chat", GROUPED | GRANITE | DENSE),
     "phi3": Row("phi3", "chat", GROUPED | {"num_key_value_heads": 4, "sliding_window": 127}),
     "phi4-mini": Row("phi3", "chat", GROUPED | PHI_4),
+    "t5": Row("t5", "t5", T5 | {"num_decoder_layers": 2}),
+    "flan-t5": Row("t5", "t5", T5 | UNTIED),
+    "mt5": Row("mt5", "t5", T5 | UNTIED),
+    "bart": Row("bart", "roberta", BART),
     "vit": Row("vit", "image", {}),
     "dinov2": Row("dinov2", "image", {}),
     "resnet": Row("resnet", "image", {}),
@@ -76,6 +83,8 @@ def build_tokenizer(kind: str) -> Any:
     letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
     if kind == "chat":
         return build_chat_tokenizer()
+    if kind == "t5":
+        return hf.T5Tokenizer([*((token, 0.0) for token in ["<pad>", "</s>", "<unk>"]), *pieces], extra_ids=0)
     if kind == "camembert":
         specials = ["<s>NOTUSED", "<pad>", "</s>NOTUSED", "<unk>", "<unk>NOTUSED", "<s>", "</s>", "<mask>"]
         return hf.CamembertTokenizer(vocab=[*((token, 0.0) for token in specials), *pieces])
@@ -113,6 +122,8 @@ def write_family(row: Row, folder: Path, auto_class: str = "AutoModel") -> None:
         processor = build_tokenizer(row.tokenizer)
         config = transformers.AutoConfig.for_model(row.model_type, num_labels=3, **SIZES | TOKENS | row.options)
         model = getattr(transformers, auto_class).from_config(config)
+    if row.tokenizer == "t5" and not row.options.get("tie_word_embeddings", True):  # transformers ties a new model
+        model.lm_head.weight = torch.nn.Parameter(torch.zeros_like(model.lm_head.weight))
     for tensor in model.parameters():
         tensor.data += 0.1 * torch.randn_like(tensor)
     model.save_pretrained(folder)

@@ -73,12 +73,6 @@ class CrossAttendingTransformer(PackedTransformer):
         names = self.encoder.list_product_weights(self._get_source_shape(in_shape))
         return [f"encoder/{name}" for name in names] + super().list_product_weights(in_shape)
 
-    def _embed_tokens(self, p: Params, x: Array) -> Array:
-        return super()._embed_tokens(p, self.split_samples(x)[1])
-
-    def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
-        super()._backprop_embedding(p, self.split_samples(x)[1], dh, g, ctx)
-
     def _start_chunk(self, x: Array, ctx: Ctx, seeds: list[int], keep_cache: bool) -> TransformerPass:
         run: Any = super()._start_chunk(x, ctx, seeds, keep_cache)
         run.encoder_ctx = replace(run.ctx, dx=False, mask_seed=ctx.mask_seed)
@@ -86,7 +80,7 @@ class CrossAttendingTransformer(PackedTransformer):
 
 
 @dataclass(frozen=True, kw_only=True)
-class EncoderDecoder(CrossAttendingTransformer, TextDecoder):
+class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
     """A language model whose encoder reads the prompt, and whose decoder writes the answer, as in T5 and BART.
 
     The input and the output are those of `TextDecoder`, with one prompt before one answer. The arguments not listed
@@ -158,17 +152,18 @@ class EncoderDecoder(CrossAttendingTransformer, TextDecoder):
         return super()._declare_embedding_params(in_shape) | table
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
-        positions = np.nonzero(self.split_samples(x)[1])[1]
-        return np.asarray(super()._embed_tokens(p, x) + self.embed_positions(p, positions))
+        _, ids = self.split_samples(x)
+        return np.asarray(super()._embed_tokens(p, ids) + self.embed_positions(p, np.nonzero(ids)[1]))
 
     def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
-        super()._backprop_embedding(p, x, dh, g, ctx)
+        _, ids = self.split_samples(x)
+        super()._backprop_embedding(p, ids, dh, g, ctx)
         if self.learned_positions and needs_gradient(g, "positions"):
-            embed_grad(g["positions"], np.nonzero(self.split_samples(x)[1])[1] + self.first_position, dh)
+            embed_grad(g["positions"], np.nonzero(ids)[1] + self.first_position, dh)
 
 
 @dataclass(frozen=True, kw_only=True)
-class EncoderDecoderPooler(CrossAttendingTransformer, TextEncoder):
+class EncoderDecoderPooler(TextEncoder, CrossAttendingTransformer):
     """A `TextEncoder` whose blocks attend to an encoder of the same text, as in BART's classifiers (Lewis et al. 2020).
 
     The blocks read the text with its last token moved to the front. The other arguments are those of `TextEncoder`.
@@ -191,6 +186,12 @@ class EncoderDecoderPooler(CrossAttendingTransformer, TextEncoder):
         run = CrossAttentionPass(self, self._count_tokens(x), ctx)
         run.encoder_input = self.split_samples(x)[0]
         return run
+
+    def _embed_tokens(self, p: Params, x: Array) -> Array:
+        return super()._embed_tokens(p, self.split_samples(x)[1])
+
+    def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
+        super()._backprop_embedding(p, self.split_samples(x)[1], dh, g, ctx)
 
 
 class CrossAttentionPass(TransformerPass):
