@@ -42,6 +42,13 @@ def test_every_pair_of_time_types(spark, times):
     compare_with_local_join(spark, times)
 
 
+@pytest.mark.parametrize(("last", "count"), [("NULL", 1), ("TIMESTAMP'2024-03-12 01:00:00'", 2)])
+def test_a_column_of_midnights_holds_dates(spark, last, count):
+    rows = spark.sql("SELECT 1 AS user, TIMESTAMP'2024-03-10 09:00:00' AS at")
+    events = spark.sql(f"SELECT 1 AS user, explode(array(TIMESTAMP'2024-03-09', TIMESTAMP'2024-03-10', {last})) AS at")
+    assert len(attach_events(rows, events, key="user", time="at").first().events) == count
+
+
 def test_local_events_and_unusual_columns(spark):
     rows = spark.sql("SELECT 1 AS User, DATE'2024-03-10' AS `a.day`, map('k', 1) AS known, 2 AS key0")
     events = pd.DataFrame({"user": [1], "a.day": pd.to_datetime(["2024-03-08"]), "age": pd.Categorical(["old"])})

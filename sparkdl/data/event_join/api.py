@@ -38,7 +38,8 @@ def attach_events(
     events are ordered by their fields. A null key or time matches nothing, so such a row gets an empty list.
 
     Times are dates, timestamps or ISO 8601 strings. A row's date stands for the start of the day. An event with only a
-    date is visible once that day has ended. If both times are numbers, the age and the delay are in their unit.
+    date is visible once that day has ended. Timestamps count as dates if all events are at midnight. If both times are
+    numbers, the age and the delay are in their unit.
 
     Args:
         rows: Spark DataFrame, pandas DataFrame, or frame that exports an Arrow stream.

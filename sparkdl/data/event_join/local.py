@@ -34,6 +34,8 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
         zone = join.zone or normalize_zone(getattr(now.type, "tz", None) or getattr(stamps.type, "tz", None) or "UTC")
         now, _, _ = _read_times(join.time, now, zone)
         times, stamps, lags = _read_times(join.event_time, stamps, zone)
+        if _holds_only_midnights(times.drop_null(), zone):
+            lags = DAY - 1
     else:
         now, times, lags = now.cast(clock, safe=False), stamps.cast(clock, safe=False), 0
     codes = _encode_keys(join, rows, events, join.choose_key_forms(*types))
@@ -104,6 +106,12 @@ def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Ar
     micros = pc.if_else(has_offset, parsed.cast(pa.int64()), _attach_zone(parsed, zone).cast(pa.int64()))
     is_date = pc.match_substring_regex(texts, plan.ISO_DATE).fill_null(False).to_numpy(zero_copy_only=False)
     return micros, pc.if_else(has_offset, to_naive_local_time(parsed, zone), parsed), (DAY - 1) * is_date
+
+
+def _holds_only_midnights(micros: pa.Array, zone: str) -> bool:
+    """Return whether each time is a midnight in `zone` or in UTC, which is how pandas stores dates."""
+    local = to_naive_local_time(micros, zone).cast(pa.int64())
+    return bool(np.all((micros.to_numpy() % DAY == 0) | (local.to_numpy() % DAY == 0)))
 
 
 def _encode_keys(

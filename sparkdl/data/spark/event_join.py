@@ -1,4 +1,4 @@
-"""The join on Spark, as one lazy query that reads each input once.
+"""The join on Spark, as one lazy query. It reads each input once, apart from a search for an event's time of day.
 
 A join on the key would pair each row with all events of its key. Instead, the events of a key are sorted and cut into
 blocks of `latest`, and each block is prefixed with its predecessor. Rows and blocks are then sorted together, and a row
@@ -42,6 +42,8 @@ def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame) -> DataFr
         zone = F.current_timezone() if has_zone and not join.zone else F.lit(join.zone or "UTC")
         now, _, _ = _read_times(join.time, kinds[0], zone)
         time, stamp, lag = _read_times(join.event_time, kinds[1], zone)
+        if not pa.types.is_date(kinds[1]):
+            lag = F.when(events.where(~_is_midnight(time, zone)).exists(), lag).otherwise(DAY - 1)
     else:
         stamp, lag = quote_column(join.event_time), F.lit(0)
         now, time = _read_numbers(quote_column(join.time), clock), _read_numbers(stamp, clock)
@@ -129,6 +131,12 @@ def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Col
     shown = F.convert_timezone(F.lit("UTC"), zone, utc)
     lag = F.when(texts.rlike(plan.ISO_DATE), DAY - 1).otherwise(0)
     return F.coalesce(instants, count_micros(local)), F.coalesce(shown, local), lag
+
+
+def _is_midnight(micros: Column, zone: Column) -> Column:
+    """Return whether a time is a midnight in `zone` or in UTC, which is how pandas stores dates."""
+    local = F.convert_timezone(F.lit("UTC"), zone, F.expr(EPOCH) + F.expr("INTERVAL '0.000001' SECOND") * micros)
+    return (micros % DAY == 0) | (local == local.cast("date").cast("timestamp_ntz"))
 
 
 def _select_keys(names: Sequence[str], types: plan.Types, forms: Sequence[str]) -> list[Column]:

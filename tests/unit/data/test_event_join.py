@@ -105,3 +105,12 @@ def test_one_key_with_a_million_events():
 def test_bad_arguments_are_refused(options, message):
     with pytest.raises(SparkdlError, match=message):
         attach(**options)
+
+
+@pytest.mark.parametrize("zone", [None, "UTC", "Asia/Tokyo"])
+def test_a_column_of_midnights_holds_dates(zone):
+    rows = pd.DataFrame({"user": 1, "day": pd.DatetimeIndex(["2024-03-10 09:00", "2024-03-11 00:00"], tz=zone)})
+    events = pd.DataFrame({"user": 1, "day": pd.DatetimeIndex(["2024-03-09", "2024-03-10", None], tz=zone)})
+    assert [len(history) for history in attach(rows, events)["events"]] == [1, 2]
+    events.loc[2, "day"] = pd.Timestamp("2024-03-12 01:00", tz=zone)
+    assert [len(history) for history in attach(rows, events)["events"]] == [2, 2]
