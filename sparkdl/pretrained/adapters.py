@@ -6,7 +6,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from safetensors.numpy import save
@@ -17,6 +17,7 @@ from sparkdl.nn.layers.transformer_options import LORA_SCALE
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._sentence_config import _check_keys
 from sparkdl.pretrained.encoder import Encoder
+from sparkdl.pretrained.registry import get_family
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.weights import to_transformers
 
@@ -82,7 +83,7 @@ def serialize_adapters(encoder: Encoder, weights: Mapping[str, Array]) -> dict[s
     folder = os.path.abspath(os.path.expanduser(encoder.name))
     config = {
         "peft_type": "LORA",
-        "task_type": "CAUSAL_LM",
+        **_describe_task(encoder),
         "base_model_name_or_path": folder if os.path.isdir(folder) else encoder.name,
         "revision": None if encoder.revision.startswith("sha256:") else encoder.revision,
         "r": rank,
@@ -93,6 +94,14 @@ def serialize_adapters(encoder: Encoder, weights: Mapping[str, Array]) -> dict[s
     configs = {name: value for name, value in encoder.configs.items() if name != CONFIG} | {ADAPTER_CONFIG: config}
     return {
         **{name: json.dumps(value, indent=2).encode() for name, value in configs.items()},
-        "tokenizer.json": encoder.chat_format.definition.encode(),
+        "tokenizer.json": cast(Any, encoder.processor).definition.encode(),
         "adapter_model.safetensors": save(tensors, metadata={"format": "pt"}),
     }
+
+
+def _describe_task(encoder: Encoder) -> dict[str, Any]:
+    """Return the keys that tell PEFT the model's class. Its task types all pass token IDs, so speech has none."""
+    if encoder.modality == "chat":
+        return {"task_type": "SEQ_2_SEQ_LM" if encoder.is_encoder_decoder else "CAUSAL_LM"}
+    name = get_family(encoder.configs[CONFIG]).model_class
+    return {"auto_mapping": {"base_model_class": name, "parent_library": "transformers"}}

@@ -69,8 +69,12 @@ class Generation(Task):
         return pa.record_batch({"answer_tokens": counts[:, 0], "tokens": counts[:, 1]})
 
     def adapt_loss(self, loss: nn.Loss, net: nn.Layer, data: DataInfo) -> tuple[nn.Loss, DataInfo]:
-        if data.lengths and is_omitted(limit := get_chat_kind(data.spec).max_new_tokens):
-            data = set_generation_options(data, {"max_new_tokens": int(max(limit, *data.lengths.rows_by_tokens))})
+        if data.lengths and isinstance(kind := get_chat_kind(data.spec), Chat):
+            longest = int(max(kind.max_new_tokens, *data.lengths.rows_by_tokens))
+            options = {"max_new_tokens": longest} if is_omitted(kind.max_new_tokens) else {}
+            if kind.get_encoder().is_encoder_decoder and kind.min_new_tokens is None:
+                options["min_new_tokens"] = 0  # the base model's minimum suits its own answers
+            data = set_generation_options(data, options)
         return loss, data  # which keeps the mean token counts
 
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:

@@ -19,6 +19,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.pretrained._chat_config import GENERATION_CONFIG
 from sparkdl.pretrained.adapters import serialize_adapters
 from sparkdl.pretrained.decoders import describe_generation
 from sparkdl.pretrained.encoder import publish_model
@@ -60,14 +61,19 @@ def _save_language_model(
 ) -> None:
     kind = get_chat_kind(model.data.spec)
     encoder = kind.get_encoder() if adapter_only else get_encoder(model, None)
-    encoder = replace(encoder, configs=describe_generation(encoder.configs, kind.max_new_tokens, kind.temperature))
+    if encoder.is_encoder_decoder:
+        encoder = replace(encoder, configs={**encoder.configs, GENERATION_CONFIG: kind.describe_settings()})
+    else:
+        encoder = replace(encoder, configs=describe_generation(encoder.configs, kind.max_new_tokens, kind.temperature))
     if adapter_only:
+        if kind.tune != "lora":
+            raise ConfigError(f'adapter_only needs tune="lora"; got {kind.tune!r}. Omit it to write the whole model.')
         (prefix,) = find_encoders(model.model.net, model.data.shape)
         publish_model(path, serialize_adapters(encoder, select_and_strip_prefix(prefix, weights)), overwrite)
         inform(
             log,
             "PEFT takes the dtype and the generation settings from the base model. For this model's answers, load the "
-            'adapter with dtype="float32", and set module.generation_config = GenerationConfig.from_pretrained(%r)',
+            'adapter with dtype="float32", and pass generation_config=GenerationConfig.from_pretrained(%r) to generate',
             path,
         )
         return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -19,6 +19,7 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.few_updates import AdapterRecipe
+from sparkdl.apps.text.finetune import name_encoder_weights
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.generation import GENERATION, find_decoder, get_chat_kind, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model
@@ -29,6 +30,7 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
@@ -36,7 +38,7 @@ from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
 from sparkdl.fitting.run.finishing import FinishedLoop, Finisher
 from sparkdl.fitting.run.verdict import INT8_MARGIN, add_verdict, beats_baseline
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
-from sparkdl.nn.transforms.transfer import refreeze
+from sparkdl.nn.transforms.transfer import pack_parameters, refreeze
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained.chat import MARKUP
 from sparkdl.tasks.lifecycle import Network
@@ -83,7 +85,7 @@ def choose_prompt_format(spec: DataSpec, source: base.Source) -> DataSpec:
 
 
 class LanguageModelRecipe(AdapterRecipe):
-    """Trains LoRA adapters on the answers."""
+    """Trains LoRA adapters, or all weights of an encoder-decoder model, on the answers."""
 
     operations = frozenset({"large batches"})
     default_epochs = 1
@@ -103,7 +105,7 @@ class LanguageModelRecipe(AdapterRecipe):
         training = apply_defaults(given.training, batch_size=BATCH)
         epochs = math.ceil(UPDATES * training.batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(epochs, MAX_EPOCHS))
-        if training.int8 is None and training.precision != "bfloat16":
+        if training.int8 is None and get_chat_kind(info.spec).tune == "lora" and training.precision != "bfloat16":
             training = replace(training, int8=has_int8_kernel(training.dtype))
         net = build_named_model(info, info.shape, 1)
         return fill_finetuning_defaults(net, info, given._replace(training=training), RATES)
@@ -133,7 +135,7 @@ class LanguageModelRecipe(AdapterRecipe):
 class _UntunedComparison(Finisher):
     """Post-training step that compares a fine-tuned language model with its base model on a sample of the rows.
 
-    The rows are scored with and without the LoRA adapters. The base weights have the same precision as in training.
+    The base weights have the same precision as in training.
     """
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
@@ -150,11 +152,13 @@ def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
     stride = math.ceil(rows / VERDICT_ROWS)
     metrics = loop.fit_spec.metrics
     net = Network(*refreeze(model.model, model.params, loop.fit_spec.model.layout.constants))
-    with loop.backend.share((net, info, metrics)) as shared:
+    base = _find_untuned(net, loop.planned.info)
+    with loop.backend.share(((net, base or net), info, metrics)) as shared:
         sums = loop.backend.tree_aggregate(loop.shards, partial(_score_shard, shared, split, stride), operator.add, 1)
     tuned, untuned = map(metrics.results, sums)
     _, tokens, sampled = sums[0, :3]
-    beats = beats_baseline(tuned, untuned, "loss", math.ceil(tokens)) if tuned else None
+    untuned = untuned if base else {}
+    beats = beats_baseline(tuned, untuned, "loss", math.ceil(tokens)) if untuned else None
     if beats and loop.fit_spec.training.int8:  # the adapters also learn to offset the rounding
         beats = tuned["loss"] < (1 - INT8_MARGIN) * untuned["loss"]
     warnings = []
@@ -167,11 +171,20 @@ def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
     return Verdict(split, rows, int(sampled), tuned, untuned, beats, (), tuple(warnings), baseline_name=name)
 
 
+def _find_untuned(net: Network, planned: DataInfo) -> Network | None:
+    """Return a network with the base weights, or None if the fit has tuned all weights of a stored model."""
+    if find_decoder(net)[0].lora_rank:
+        return net
+    (encoder,) = list_finetuned_encoders(planned)
+    weights = name_encoder_weights(net.model, [encoder], None)
+    return Network(net.model, pack_parameters(net.model, weights, net.params.dtype)) if weights else None
+
+
 def _score_shard(
-    shared: BroadcastRef[tuple[Network, DataInfo, MetricSet]], split: str, stride: int, handle: ShardHandle
+    shared: BroadcastRef[tuple[Sequence[Network], DataInfo, MetricSet]], split: str, stride: int, handle: ShardHandle
 ) -> Array:
     """Return the metric sums (2, size) of the tuned and the untuned model on the split's every `stride`-th row."""
-    net, info, metrics = shared.value
+    nets, info, metrics = shared.value
     sums = np.zeros((2, metrics.accumulator_size))
     offset = sum(getattr(info, f"{split}_counts")[: handle.part])
     with closing(Shard.open(getattr(handle, split))) as shard:
@@ -181,8 +194,9 @@ def _score_shard(
             return sums
         rows = shard.gather(index)
         x = info.preprocess(rows.x)
-        decoder, p = find_decoder(net)
-        for own, layer in zip(sums, (decoder, replace(decoder, lora_rank=0)), strict=True):
+        for own, net, has_adapters in zip(sums, nets, (True, False), strict=True):
+            decoder, p = find_decoder(net)
+            layer = decoder if has_adapters else replace(decoder, lora_rank=0)
             with net.model.use_arithmetic():
                 metrics.update(own, layer.forward(p, x, nn.Ctx(keep=False))[0], rows.y, rows.w)
     return sums

@@ -12,7 +12,7 @@ from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.errors import ConfigError
-from sparkdl.fitting.arguments.presets import RECIPES
+from sparkdl.fitting.arguments.presets import RECIPES, Preset
 from sparkdl.fitting.arguments.settings import FitSettings
 from sparkdl.fitting.guesses.stored import read_resumed_settings, read_stored_spec
 from sparkdl.fitting.plan.resume import CheckpointPlan
@@ -30,7 +30,7 @@ def choose_tuning(
     """Set an omitted `model.tune` to "full" if the rate calls for it. A model in `weights` keeps its way of tuning.
 
     Raises:
-        ConfigError: If a new language model, which trains only adapters, gets such a rate.
+        ConfigError: If a new language model that trains only adapters gets such a rate.
     """
     preset = settings.hyperparameter_preset
     if preset is None or preset.name in RECIPES or preset.args.get("tune") or preset.args.get("lora_rank"):
@@ -43,12 +43,19 @@ def choose_tuning(
         return settings
     if not (peak >= MIN_FULL_LR if weights is None else _is_fully_tuned(read_stored_spec(weights))):
         return settings
-    if get_label_kind(spec).modality == "chat":
+    if get_label_kind(spec).modality == "chat" and weights is None and not _allows_full_tuning(preset):
         raise ConfigError(
             f"A language model trains LoRA adapters, which need a learning rate of at least 1e-4; got {given['lr']:g}. "
             'Omit optimizer.lr, or set model.tune = "lora" to keep that rate.'
         )
     return replace(settings, net=replace(preset, args={**preset.args, "tune": "full"}))
+
+
+def _allows_full_tuning(language_model: Preset) -> bool:
+    from sparkdl.pretrained.loading import read_architecture
+
+    family = read_architecture(language_model.name, language_model.args.get("revision") or "")
+    return family.modality == "chat" and bool(family.generator_classes)
 
 
 def _is_fully_tuned(stored: DataSpec | None) -> bool:

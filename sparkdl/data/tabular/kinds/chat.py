@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.fields import COUNT, NATURAL, check_choice
+from sparkdl._base.fields import NATURAL, OverridableDefaultInt, check_choice
+from sparkdl._base.omissions import apply_default
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
@@ -61,7 +62,7 @@ class Chat(GeneratingKind):
 
     Args:
         encoder: Hugging Face name or folder of a language model with a chat template, or of an encoder-decoder model.
-        tune: Always "lora".
+        tune: "lora" trains adapters. "full" trains all weights of an encoder-decoder model.
         revision: Branch, tag or commit of the model. Defaults to the latest.
         head: Always true, because the model is the network.
         max_length: Maximum number of tokens in a row. Longer rows are counted in a warning, and are neither learned nor
@@ -79,10 +80,10 @@ class Chat(GeneratingKind):
             that is named like "messages".
     """
 
-    tune: Literal["lora"] = "lora"
+    tune: Literal["lora", "full"] = "lora"
     head: bool = True
     max_length: int = field(default=0, metadata=NATURAL)
-    lora_rank: int = field(default=8, metadata=COUNT)
+    lora_rank: int = field(default=OverridableDefaultInt(8), metadata=NATURAL)
     joined: tuple[str, ...] = ()
     prompt_format: Literal["auto", "text", "chat"] = "auto"
 
@@ -91,6 +92,8 @@ class Chat(GeneratingKind):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "joined", tuple(self.joined))
+        if self.tune == "full":
+            object.__setattr__(self, "lora_rank", apply_default(self.lora_rank, 0))
         super().__post_init__()
         check_choice("Chat", "prompt_format", self.prompt_format, ("auto", "text", "chat"))
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultFloat, OverridableDefaultInt, check_choice
-from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.omissions import suggest_defaults
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
 from sparkdl.errors import ConfigError, InvalidValueError
 
@@ -20,6 +20,7 @@ SEARCH_OPTIONS = (
     *("min_new_tokens", "no_repeat_ngram_size", "repetition_penalty"),
 )
 GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed", *SEARCH_OPTIONS)
+REPLACED_SETTINGS = ("max_new_tokens", "min_new_tokens", "_from_model_config")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,9 +53,11 @@ class GeneratingKind(PretrainedKind):
                 raise ConfigError(
                     f"{given[0]} needs an encoder-decoder model, such as T5 or BART; got {self.encoder!r}. Omit it."
                 )
+            if self.tune == "full":
+                raise ConfigError(f'tune="full" needs an encoder-decoder model; got {self.encoder!r}. Use "lora".')
             return super().with_encoder(encoder)
         own = encoder.build_search()
-        filled = apply_defaults(self, max_new_tokens=own.max_new_tokens, temperature=own.temperature)
+        filled = suggest_defaults(self, max_new_tokens=own.max_new_tokens, temperature=own.temperature)
         kind: Self = PretrainedKind.with_encoder(filled, encoder)
         kind.build_search()  # checks the combination
         return kind
@@ -66,3 +69,18 @@ class GeneratingKind(PretrainedKind):
         """
         options = {name: getattr(self, name) for name in GENERATION_OPTIONS if name != "seed"}
         return self.get_encoder().build_search(**options)
+
+    def describe_settings(self) -> dict[str, Any]:
+        """Return the generation_config.json with which transformers follows `build_search`.
+
+        :meta private:
+        """
+        search = self.build_search()
+        own = self.get_encoder().configs["generation_config.json"]
+        settings = own | {name: getattr(self, name) for name in SEARCH_OPTIONS if getattr(self, name) is not None}
+        settings |= {"temperature": float(search.temperature), "top_k": search.top_k} if search.temperature else {}
+        settings["repetition_penalty"] = float(search.repetition_penalty)  # transformers refuses an integer
+        settings["do_sample"] = bool(search.temperature)
+        # Both lengths count the start token. Unlike max_new_tokens, max_length may reach Whisper's last position.
+        settings |= {"max_length": search.max_new_tokens + 1, "min_length": search.min_new_tokens + 1}
+        return {key: value for key, value in settings.items() if key not in REPLACED_SETTINGS}
