@@ -215,7 +215,7 @@ def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Pat
     assert [(p.value, p.rows) for p in seen.partitions] == [("2013-01-01", 2)]
 
 
-def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path: Path) -> None:
+def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path: Path, request) -> None:
     """Columns that were renamed and added since, and a partition that was written from_scratch."""
     catalogs = pytest.importorskip("pyiceberg.catalog")
     from pyiceberg.transforms import IdentityTransform
@@ -228,6 +228,7 @@ def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path:
         "warehouse": f"file://{tmp_path}",
     }
     catalog = catalogs.load_catalog(**options)
+    request.addfinalizer(catalog.close)
     catalog.create_namespace("shop")
     days = pa.array([date(2013, 1, 1), date(2013, 1, 1), date(2013, 1, 2)])
     first = pa.table({"x": pa.array([1, 2, 3], pa.int64()), "day": days})

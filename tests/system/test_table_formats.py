@@ -45,8 +45,19 @@ def read(spark, lake, values=None):
     )
 
 
+OPEN_CATALOGS = []
+
+
+@pytest.fixture(autouse=True)
+def _close_catalogs():
+    yield
+    while OPEN_CATALOGS:
+        OPEN_CATALOGS.pop().close()
+
+
 def create_iceberg(folder, schema, column="day", transform=None):
     catalog = catalogs.load_catalog("lake", type="sql", uri="sqlite:///:memory:", warehouse=folder.as_uri())
+    OPEN_CATALOGS.append(catalog)
     catalog.create_namespace("shop")
     table = catalog.create_table("shop.orders", schema=schema)
     with table.update_spec() as spec:

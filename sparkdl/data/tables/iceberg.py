@@ -110,9 +110,9 @@ def _load_table(source: TableSource, settings: Mapping[str, str]) -> Any:
 
 def _load_catalog_table(name: str | None, settings: Mapping[str, str]) -> Any:
     """Open a catalog's table with the application's storage settings for the bucket that the catalog names."""
-    catalog = _load_catalog(settings)
-    catalog.properties.setdefault(IO_CLASS, f"{CatalogFileIO.__module__}.{CatalogFileIO.__name__}")
-    table = catalog.load_table(name)
+    with _load_catalog(settings) as catalog:
+        catalog.properties.setdefault(IO_CLASS, f"{CatalogFileIO.__module__}.{CatalogFileIO.__name__}")
+        table = catalog.load_table(name)
     table.io = open_file_io(table.metadata_location or table.location(), table.io.properties)
     return table
 

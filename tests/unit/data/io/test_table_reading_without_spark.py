@@ -160,7 +160,7 @@ def test_table_may_be_named_like_a_text_file(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["delta", "iceberg", "catalog"])
-def test_tables_are_read_with_the_storage_settings_of_the_application(kind, tmp_path, monkeypatch):
+def test_tables_are_read_with_the_storage_settings_of_the_application(kind, tmp_path, monkeypatch, request):
     monkeypatch.setattr("sparkdl.storage.hadoop_settings.find_classic_session", lambda: None)  # left by other tests
     with run_s3_server() as s3:
         catalog = {"name": "c", "type": "sql", "uri": f"sqlite:///{tmp_path}/catalog.db"}
@@ -169,13 +169,14 @@ def test_tables_are_read_with_the_storage_settings_of_the_application(kind, tmp_
             source = TableSource("delta", f"{s3.url}/t")
         else:
             writer = load_catalog(**catalog, warehouse=s3.url, **{"s3.endpoint": s3.endpoint, "s3.region": "us-east-1"})
+            request.addfinalizer(writer.close)
             writer.create_namespace("db")
             table = writer.create_table("db.t", ROWS.schema)
             table.append(ROWS)
             by_path = TableSource("iceberg", table.metadata_location)
             source = by_path if kind == "iceberg" else TableSource("iceberg", None, "db.t", catalog)
         keys = set()
-        s3.intercept = lambda request: keys.add(re.search(r"Credential=([\w-]+)", request["HTTP_AUTHORIZATION"])[1])
+        s3.intercept = lambda call: keys.add(re.search(r"Credential=([\w-]+)", call["HTTP_AUTHORIZATION"])[1])
         settings = {"endpoint": s3.endpoint, "endpoint.region": "us-east-1", "access.key": "site", "secret.key": "b"}
         properties = {f"spark.hadoop.fs.s3a.bucket.{s3.bucket}.{name}": value for name, value in settings.items()}
         with apply_properties(properties):
