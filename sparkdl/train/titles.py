@@ -12,6 +12,7 @@ TITLES = {
     **{f"{name}_binary": f"{ACRONYMS.get(name, name)} (positive class)" for name in AVERAGED_METRICS},
     "coverage_80": "coverage of the 80 % interval",
     "pinball": "pinball loss",
+    "samples_per_s": "throughput (samples/s)",
     "sent_mb": "data sent by one worker (MB per epoch)",
     "sent_ratio": "data sent (fraction of an uncompressed allreduce)",
     "cross_site_mb": "data sent between sites (MB per epoch)",

@@ -137,7 +137,7 @@ function chartsPanel() {
         chart(name).show(lines, xTitle, saved);
       }
       const speed = updates.rows.map((rows, i) => rows / updates.seconds[i]);
-      chart("throughput (samples/s)", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(speed, reach) }], xTitle);
+      chart("samples_per_s", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(speed, reach) }], xTitle);
       chart("learning rate", { zero: true }).show([{ name: "", kind: "a", x, y: updates.lr }], xTitle);
       chart("gradient norm", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(updates.grad_norm, reach) }], xTitle);
       for (const [name, one] of chartsByName) if (!shown.has(name)) one.show([], xTitle);

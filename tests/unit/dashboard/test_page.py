@@ -69,6 +69,7 @@ def test_page_has_the_same_titles_and_explains_the_log_loss(tmp_path: Path) -> N
     dom = opened(render_page({"fits": [fit]}), tmp_path)
     captions = re.findall("<figcaption><b>(.*?)</b>", dom)
     assert {title[0].upper() + title[1:] for title in TITLES.values()} <= set(captions)
+    assert "Throughput (samples/s)" in captions
     assert "Meetings" not in captions  # the former name of "rounds"
     assert dom.count(f">{LOSS_NOTE}</div>") == 2  # below the verdict and below the chart
 
