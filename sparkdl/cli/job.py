@@ -123,7 +123,7 @@ def train(
         history.append(HistoryFile(output.history, resolve_filesystem(output.history), overwrite=output.overwrite))
     trackers = create_trackers(config.tracking)
     progress = Progress()
-    progress._shows_outcome = False
+    progress.shows_outcome = False
 
     def before_first_step(fit_spec: FitSpec) -> None:
         if output.model is not None:

@@ -255,7 +255,8 @@ class AdaptiveTrainer:
         rehearses: bool,
     ) -> AdaptedModel:
         """Train the networks briefly on the remembered partitions. `prefix` names the checkpoints."""
-        self._phases.begin("train", "updating the model")
+        # An update's verdict would describe one of several networks on its training rows. The run evaluates the result.
+        self._phases.begin("train", "updating the model", shows_verdicts=False)
         updater = Updater(
             self._config,
             rows.train,

@@ -18,9 +18,13 @@ class PhaseTimer:
         self._name = ""
         self._start_time = 0.0
 
-    def begin(self, name: str, text: str = "") -> None:
-        """End the current phase and start the phase `name`, displaying `text` if given."""
+    def begin(self, name: str, text: str = "", *, shows_verdicts: bool = True) -> None:
+        """End the current phase and start the phase `name`, displaying `text` if given.
+
+        `shows_verdicts` says whether the fits of this phase display their comparison with a baseline.
+        """
         self.end()
+        self.progress.shows_outcome = shows_verdicts
         self._name = name
         self._start_time = time.monotonic()
         if text:

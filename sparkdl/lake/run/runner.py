@@ -16,7 +16,7 @@ import pyspark
 
 import sparkdl
 from sparkdl._base.credentials import redact, redact_text
-from sparkdl._base.logs import inform
+from sparkdl._base.logs import inform, quiet_repeated_warnings
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config, to_dict
@@ -332,6 +332,7 @@ class RetrainRun:
         versions = (record.get("version") for record in find_run_records_for_cutoff(self.registry, self.as_of))
         return tuple(name for name in versions if name and name in self._status.withdrawn)
 
+    @quiet_repeated_warnings()  # the fits of one run read the same rows with the same settings
     def _train(self, parent_version: Version | None, lock: Lock) -> Draft:
         """Train a model, and compare it with the production model."""
         champion = self._status.production

@@ -130,7 +130,7 @@ class Progress(Callback):
         self._started = 0.0
         self._reported_epoch = 0
         self._first_epoch = 0
-        self._shows_outcome = True  # the command line prints it among its results instead
+        self.shows_outcome = True  # false if the caller reports the result itself
 
     @classmethod
     def find_or_create(cls, callbacks: Sequence[Callback]) -> Progress:
@@ -237,7 +237,7 @@ class Progress(Callback):
         """Write the saved epoch and the verdict, unless the fit has been silent."""
         self._close_progress_bars()
         is_silent = self.quiet or not self._in_main_thread or (self._lines.rare and not self._lines.count)
-        if text and self._shows_outcome and not is_silent:
+        if text and self.shows_outcome and not is_silent:
             self._lines.write(text)
 
     def _reset_output(self) -> None:

@@ -62,6 +62,18 @@ def test_a_record_has_its_category_and_the_place_of_the_caller(caplog, function,
     assert (record.category, record.pathname, record.lineno) == (category, __file__, line)
 
 
+def test_only_a_repeat_within_the_block_is_lowered_to_info(caplog):
+    caplog.set_level(logging.INFO, "sparkdl.test")
+    log = logging.getLogger("sparkdl.test")
+    with logs.quiet_repeated_warnings():
+        logs.inform(log, "%d rows", 3, quiet=True)
+        logs.inform(log, "%d rows", 3)
+        logs.question(log, "3 rows")
+        logs.inform(log, "%d rows", 4)
+    logs.inform(log, "%d rows", 3)
+    assert [record.levelname for record in caplog.records] == ["INFO", "WARNING", "INFO", "WARNING", "WARNING"]
+
+
 def test_the_page_of_messages_names_the_categories(tmp_path):
     path = tmp_path / "module.py"
     path.write_text(

@@ -33,6 +33,20 @@ def short_updates(monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
+def test_a_run_of_several_fits_shows_one_verdict_and_each_warning_once(tmp_path, capsys, caplog):
+    days = {day: line(day).append_column("leak", line(day)["y"]) for day in range(1, 5)}
+    nights = Nights(tmp_path, days, data={"features": ["x", "z", "leak"]}, **SMALL)
+    for day, verdicts in [(3, 1), (4, 0)]:
+        caplog.clear()
+        nights.run(day)
+        output = capsys.readouterr().err
+        assert "updating the model" in output
+        assert output.count("the baseline on") == verdicts  # that of the fit from scratch
+        assert caplog.text.count("suggests a leak") == 1
+
+
+@pytest.mark.long
 def test_the_newest_partition_is_learned_and_a_sudden_change_is_followed(tmp_path):
     nights = Nights(tmp_path, {day: line(day, offset=10 if day < 9 else 14) for day in range(1, 12)})
     nights.run(8)
