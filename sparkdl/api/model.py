@@ -157,7 +157,7 @@ class TrainedModel:
 
     @binds_columns
     def predict_labels(self, x: Features) -> Array:
-        """Predict the most likely class of each row, or the class that `with_threshold` decides.
+        """Predict each row's most likely class, or apply the decision threshold if `with_threshold` has set one.
 
         Args:
             x: Input rows in any form that `predict` accepts.
@@ -307,7 +307,11 @@ class TrainedModel:
 
     @property
     def threshold(self) -> float | None:
-        """The value from `with_threshold`, or from an anomaly detector's `contamination`. Otherwise None."""
+        """The model's decision threshold, or None if it has none.
+
+        For a classifier, this is the probability that `with_threshold` has set. For an anomaly detector, it is the
+        score above which a row is an anomaly, and comes from `with_threshold` or `contamination`.
+        """
         return self.bound_task.get_threshold(self.model.loss, self.data)
 
     def with_threshold(
@@ -320,25 +324,29 @@ class TrainedModel:
         costs: tuple[float, float] | None = None,
         positive: Label | None = None,
     ) -> TrainedModel:
-        """Set the probability from which a class or a tag is predicted, or the score above which a row is an anomaly.
+        """Return a copy of the model with a decision threshold for a class, for tags or for anomaly scores.
 
-        The probabilities do not change, and need not be calibrated: a goal is met by counting the rows, with their
-        weights. All tags share one threshold, and are counted together. A further fit starts without a threshold.
+        A class or a tag is predicted if its probability reaches the threshold, and an anomaly if its score exceeds it.
+        The probabilities do not change. They need not be calibrated, because precision, recall and costs are measured
+        on the given rows, with their sample weights. All tags share one threshold, chosen by their micro average.
+        Fine-tuning the model removes its threshold.
 
         Args:
             source: The threshold, or labelled rows to choose it on, as for `evaluate`. The model should not have
                 trained on them. None removes the threshold.
-            precision: Choose the highest recall with at least this precision.
-            recall: Choose the highest threshold with at least this recall.
-            costs: Choose the lowest total cost, given the costs of a false positive and of a false negative.
+            precision: Minimum precision. Among the thresholds that reach it, the one with the highest recall is chosen.
+            recall: Minimum recall. The highest threshold that reaches it is chosen.
+            costs: The costs of a false positive and of a false negative. The threshold minimizes the total cost.
             positive: The class that the threshold applies to. Below it, the most probable other class is predicted.
-                Defaults to the second of two classes, unless that is a name such as "ok" and the more frequent one.
+                Defaults to the second of two classes. If that class is the more frequent one and has a name such as
+                "ok", the default is the first.
 
         Returns:
             A new model, which applies the threshold wherever it predicts or evaluates labels, and keeps it when saved.
 
         Raises:
-            ConfigError: If the model has no such decision, the positive class is unclear, or an argument is invalid.
+            ConfigError: If the model does not support a threshold, the positive class is unclear, or an argument is
+                invalid.
             DataError: If the rows are invalid or of one class, or no threshold reaches the precision.
 
         Example:
@@ -949,11 +957,11 @@ class TrainedModel:
         """Build a self-contained HTML report of the model and its training.
 
         Args:
-            data: Optional labelled rows. The report then leads with their metrics and, for a yes-or-no decision, charts
-                of lift and thresholds. A sample of up to 20,000 adds a few decoded inputs, a confusion matrix,
+            data: Optional labelled rows. The report then leads with their metrics and, for a binary decision, charts of
+                lift and thresholds. A sample of up to 20,000 rows adds a few decoded inputs, a confusion matrix,
                 calibration, the worst predictions and feature importance.
             key: The columns that identify the worst rows. Defaults to the fit's `key`, or else to the columns that are
-                named like an ID and are no features.
+                named like an ID and are not features.
 
         Returns:
             A report that displays in a notebook and has a `save` method.
@@ -1187,7 +1195,7 @@ class TrainedModel:
 
     @cached_property
     def scorer(self) -> Scorer:
-        """The object that scores single rows."""
+        """The `Scorer` that preprocesses rows and runs the network on them, without Spark."""
         self.bound_task.require_single_rows()
         return Scorer(self.model, self.params, self.data)
 

@@ -228,8 +228,9 @@ def to_dict(config: Config) -> dict[str, Any]:
         config: A validated configuration, as returned by `load` or `from_dict`.
 
     Returns:
-        Nested dicts with the structure of the TOML file. The further section "omitted" repeats the defaults that the
-            user did not set and that a model may replace. `from_dict` leaves those unset, unless they were edited.
+        Nested dicts with the structure of the TOML file. An extra section, "omitted", lists the settings that the user
+            left at their defaults, and for which a fit may choose other values. `from_dict` treats these settings as
+            omitted, unless their values were edited.
     """
     table: dict[str, Any] = SCHEMA.dump(config)
     if config.data.spec.task_name is None:

@@ -97,8 +97,10 @@ class DataSpec:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
             dict is short for these `arguments` and all their columns.
         label: Target column, or several. Required for training and evaluation, unless the task needs none.
-        label_tasks: For the task "multitask", "classification" or "regression" by label. `fit` infers the others.
-        label_classes: For the task "multitask", the order of each label's classes. `fit` adds those that it finds.
+        label_tasks: For the task "multitask", maps label columns to "classification" or "regression". `fit` infers the
+            task of each label that is not listed.
+        label_classes: For the task "multitask", maps label columns to their classes, in order. `fit` appends any other
+            classes that it finds.
         label_unit: The unit or currency of a regression target that is text, such as "$". `fit` detects it.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags.
@@ -149,7 +151,7 @@ class DataSpec:
         valid_column: Boolean column that is true for validation rows.
         valid_time: Column of dates, timestamps or numbers that orders the rows. The latest `valid_fraction` of them, by
             default 15 %, validate a first model. A second model then trains on all rows, and is returned.
-        valid_gap: How far a label looks into the future: in days, or in the unit of a numeric `valid_time`. The first
+        valid_gap: The time until a row's label is known: in days, or in the unit of a numeric `valid_time`. The first
             model leaves out the rows of this period before the validation rows. It is the default `lake.label_delay`.
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
             gets inputs of unit scale.
@@ -178,8 +180,8 @@ class DataSpec:
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
             share, and loses its rarest values beyond that.
-        defaults_version: Accepted for configurations that `to_toml` wrote with this key. A value below 10 reads and
-            splits the rows as the models with that value did, and selects no hyperparameters.
+        defaults_version: Accepted for configurations that `to_toml` wrote with this key. A value below 10 selects the
+            rules for reading and splitting rows of the release that wrote it. It does not affect the hyperparameters.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -327,7 +329,7 @@ class DataSpec:
 
     @property
     def reading(self) -> ReadingOptions:
-        """The options of the readers and encoders, which a stored model keeps."""
+        """The `ReadingOptions` for parsing and encoding rows. A saved model keeps those that it was trained with."""
         if isinstance(self._reading, ReadingOptions):
             return self._reading
         return ReadingOptions(**convert_defaults_version(self.defaults_version))
@@ -418,7 +420,7 @@ class DataSpec:
 
     @property
     def splits_by_prompt(self) -> bool:
-        """Whether the random split keeps all answers to a prompt on one side."""
+        """Whether the random validation split keeps all rows with the same prompt in the same set."""
         has_prompts = self.has_answers and all(getattr(k, "modality", "") != "audio" for k in self.columns.values())
         return has_prompts and self.reading.splits_by_prompt and not self.key
 
@@ -611,7 +613,10 @@ class DataSpec:
 
     @property
     def min_stored_rows(self) -> int:
-        """The fewest rows of a stored category or target statistic. An explicit `min_category_count` can lower it."""
+        """The minimum number of training rows of a category or target statistic that a model stores.
+
+        An explicit `min_category_count` can lower it.
+        """
         count = self.min_category_count
         return MIN_STORED_ROWS if is_omitted(count) else min(count, MIN_STORED_ROWS)
 

@@ -149,7 +149,8 @@ def fit(
             module also takes `torch.optim` SGD, Adam, AdamW, NAdam, Adagrad, Adadelta or RMSprop, and trains only that
             optimizer's parameters.
         schedule: Learning rate schedule. A PyTorch scheduler steps after each update, unless it is passed as
-            `{"scheduler": scheduler, "interval": "epoch"}`. One that seems to count epochs needs an interval.
+            `{"scheduler": scheduler, "interval": "epoch"}`. If a scheduler appears to be designed for one step per
+            epoch, the interval must be given.
         training: Epochs, batch size and other hyperparameters. The fit chooses those that you omit.
         strategy: How training is distributed. Defaults to `Auto`.
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.

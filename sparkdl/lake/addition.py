@@ -51,9 +51,10 @@ def add_version(
 ) -> RetrainResult:
     """Add a trained model to a registry, and put it into production unless production is pinned.
 
-    The model may have learned any row up to `as_of`, including rows that the lake has lost. Runs therefore compare
-    versions only on later partitions, and an erasure always deletes it. The lake's rows up to `as_of` become the
-    reference of the data checks and the monitor. Odd partitions are quarantined, as in a first run.
+    The model is assumed to have trained on every row up to `as_of`, including rows that were since deleted from the
+    lake. Retraining therefore evaluates it only on later partitions, and `erase` always deletes it. The lake's rows up
+    to `as_of` become the reference of the data checks and the monitor. Anomalous partitions are quarantined, as in a
+    first retraining run.
 
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.

@@ -325,7 +325,7 @@ class Layer(ABC):
         return 0
 
     def list_computed_lookups(self) -> Mapping[str, Sequence[int]]:
-        """Map each embedding table whose indices an `OperatorGraph` computes from its input to the input positions.
+        """Map each embedding table with computed indices, such as hashes, to the input positions that they come from.
 
         :meta private:
         """

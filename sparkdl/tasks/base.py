@@ -301,16 +301,17 @@ class Task(TaskLifecycle, ABC):
         return {"target_shape": (len(classes),)} if is_synthetic else {}
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
-        """Convert stored labels to the targets of the loss. Return them and a mask (N,) of those that `data` knows.
+        """Convert stored labels to loss targets. Return them, and a mask (N,) of the labels that occur in `data`.
 
         An unknown class gets the index `len(data.classes)`.
         """
         return y.astype(data.spec.dtype), np.ones(len(y), bool)
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        """Describe the targets on which models with these training data are compared. The first gives the rest.
+        """Return a `DataInfo` for comparing several models, given the `DataInfo` of each in `datasets`.
 
-        Multi-label models are compared on the tags that they share.
+        The result is the first one, with targets that suit all models. Multi-label models are compared on the tags that
+        they share.
         """
         first = datasets[0]
         if all(data.spec.tags == first.spec.tags for data in datasets):

@@ -120,7 +120,8 @@ class ClassDecoder(Decoder):
         shape: Shape of one row's prediction.
         classes: The labels in the order of the probabilities.
         has_numeric_target: Whether a single sigmoid output was trained on numbers. The prediction is then a double.
-        has_choices: Whether the outputs end in the one-hot class, which is predicted unless thresholds are set.
+        has_choices: Whether the outputs end with a one-hot encoding of the class that the network itself predicts. That
+            class is used unless thresholds are set.
         threshold: The model's decision threshold, which applies unless the outputs have their own thresholds.
     """
 

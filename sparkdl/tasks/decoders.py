@@ -75,9 +75,10 @@ class OutputColumns:
         return replace(self, flag=f"{self.prediction}_{self.flag}") if is_taken else self
 
     def get_column_name(self, key: str) -> str:
-        """Return the name of a scorer's output.
+        """Return the column name of one of a scorer's outputs.
 
-        Its key is an attribute, an index into `class_probabilities`, or an attribute with a label as its suffix.
+        `key` is the name of an attribute of this object, optionally with a label as its suffix, or an index into
+        `class_probabilities`.
         """
         if key.isdecimal():
             return self.class_probabilities[int(key)]
@@ -160,7 +161,7 @@ class Decoder(ABC):
         return self
 
     def complete_predictions(self, y: Array) -> Array:
-        """Return the predictions of the bound rows, extended to the steps that the network has not read.
+        """Extend the predictions y to the steps of each input sequence that exceed the network's input length.
 
         :meta private:
         """

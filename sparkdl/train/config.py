@@ -208,14 +208,15 @@ class FitSpec:
         teacher: Teacher model for knowledge distillation.
         has_default_optimizer: Whether the defaults chose the optimizer, so that a strategy may adapt it.
         is_divisible: Whether the threads of a worker may split its minibatch and run the parts separately.
-        scores_alone: Whether the trained network must score each row separately, because it relates rows.
+        scores_alone: Whether the trained network must score each row separately, because its output for a row depends
+            on the other rows of the batch.
         divisor: Gives the number by which the gradient sums of a step are divided.
         step_offset: Subtracted from the step count in the learning rate schedule. It is nonzero if a resumed run's
             earlier epochs had a different number of steps.
         update_settings: The learning rate and the batch size for retraining, if that uses another optimizer.
         shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens. None until
             training begins.
-        masks_by_sample: Whether a transformer's dropout masks follow from the sample, instead of from the worker.
+        masks_by_sample: Whether a transformer's dropout masks are seeded per sample, instead of per worker.
         step_values: The table (epochs, steps or 1, K) of values that a `LightningModule` computes from its counters.
 
     Raises:
@@ -310,7 +311,7 @@ class FitSpec:
 
     @property
     def local_steps(self) -> LocalStepPolicy:
-        """The policy of model averaging and gossip: the fit's, or else one that derives nothing."""
+        """The `LocalStepPolicy` for model averaging and gossip. The default one runs a strategy as it is configured."""
         return self._local_steps or LocalStepPolicy()
 
     @cached_property

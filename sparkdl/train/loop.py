@@ -173,7 +173,8 @@ class TrainingLoop:
             record: The epoch's metrics by name.
 
         Raises:
-            TrainingError: If a loss that compares rows has found nothing to compare in the first epoch.
+            TrainingError: If a loss on pairs of rows, such as a contrastive or ranking loss, has found no usable pair
+                in the first epoch.
         """
         if self.task.model.loss.compared_rows and not self.run.history and record.get("loss") == 0:
             raise TrainingError(

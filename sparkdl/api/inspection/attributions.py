@@ -53,8 +53,8 @@ MAX_MIXED_VALUES = 1 << 19  # of the inputs that are scored at once
 class Attributions:
     """Feature attributions of N rows. Returned by `TrainedModel.explain`. Skipped rows are NaN.
 
-    It prints the first rows as tables, and as bar charts in a notebook. The attribution of an events column includes
-    the comparison of its events with the row's time and values.
+    It prints the first rows as tables, and as bar charts in a notebook. For an events column, the attribution includes
+    the effect of the events' ages and of their matches with the row's other columns.
 
     Attributes:
         features: The F feature names.
@@ -74,12 +74,13 @@ class Attributions:
             row: Position of the row.
 
         Returns:
-            None for a skipped row. Otherwise the "label" column, the explained "target", "is_probability", the
-                "prediction", the "baseline" and the "features", largest effect first. A feature has a "name", a
+            None for a skipped row. Otherwise a dict with the "label" column, the explained "target", "is_probability",
+                the "prediction", the "baseline" and the "features", largest effect first. A feature has a "name", a
                 "value", the baseline's value as "typical", and its attribution as "effect". For an events column,
-                "value" is the number of events, "typical" its training mean, and "compared_with" the baseline's. Its
-                "events" are up to five of the latest 256, with their "fields". The "effect" of an event is the
-                prediction minus the prediction without that event.
+                "value" is the number of events, "typical" its training mean, and "compared_with" the number in the
+                baseline row. Its "events" list up to five of the latest 256 events, those with the largest effects,
+                each with its "fields". The "effect" of an event is the prediction minus the prediction without that
+                event.
 
         Raises:
             ConfigError: If there is no such row.

@@ -67,8 +67,9 @@ class Verdict:
             that.
         is_constant: Whether a model with a better loss or AUC than the baseline predicts the same label for all sampled
             rows or pixels.
-        trials: Number of trials among which a search chose the model by these rows. If above 1, `metrics` are
-            optimistic, and the printed interval and `beats_baseline` allow for that many comparisons.
+        trials: Number of trials among which a search chose the model, using the same validation rows. If above 1,
+            `metrics` are optimistic, and the printed interval and `beats_baseline` are corrected for multiple
+            comparisons.
         ignores_threshold: Whether the model has a threshold from `with_threshold`, which `metrics` do not apply.
     """
 

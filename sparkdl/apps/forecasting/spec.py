@@ -60,8 +60,8 @@ class TimeSeries(HistorySpec):
             "Q" and 1 for "Y". Steps below a day have a season of one day, and steps below a minute one of an hour or
             a minute. For integer times, the season follows from the autocorrelation of the values.
         window: Number of past steps that the network reads. Defaults to at least four horizons and two seasons.
-        min_category_count: The fewest series with a `static` string, or rows with a `future` string, for which the
-            model stores it. Rarer strings would reveal their rows, and are ignored.
+        min_category_count: Minimum frequency of a category that the model stores, in series for a `static` column and
+            in rows for a `future` column. Rarer categories are ignored, because they could identify their rows.
 
     Raises:
         ConfigError: If a column is named twice, the frequency is unknown, or a number is too large.

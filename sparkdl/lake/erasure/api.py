@@ -61,11 +61,12 @@ def erase(
     accept_left: bool = False,
     spark: SparkSession | None = None,
 ) -> Erasure:
-    """Delete the versions that may hold rows which the lake no longer has, and replace the production version.
+    """Delete the model versions that may have trained on deleted rows, and retrain the production version.
 
     Delete the rows from the lake first. The replacement repeats the latest runs of the production version with that
-    version's settings, and is promoted even if production is pinned. The person's rows are also deleted from the stored
-    predictions and request logs, as far as they can be identified. After a crash, call the function again.
+    version's settings, and is promoted even if production is pinned. The rows of the person to erase are also deleted
+    from the stored predictions and request logs, as far as they can be identified. After a crash, call the function
+    again.
 
     Up to 8 runs are repeated, or up to 16 with a label delay. The first of them trains from scratch.
 
@@ -79,11 +80,12 @@ def erase(
             be compared with it.
         use_current: Sections or keys, such as "data.features", that the replacement takes from `config` instead of
             the production version.
-        mask: Texts that name the person, such as an id, or "COLUMN=VALUE", which a number needs. They identify the
-            person's stored predictions, and are removed from the reasons in the registry's log, like the categories
-            that only the deleted versions knew.
+        mask: Values that identify the person, such as an ID. Write "COLUMN=VALUE" to name the column, which is required
+            for a number. The values select the person's stored predictions. They are also removed from the registry's
+            log, as are the categories that only the deleted versions knew.
         accept_weights: Confirms that `model.weights`, from which the replacement starts, has not learned the rows.
-        accept_left: Confirms that the stored predictions which the result's `left` names are other people's.
+        accept_left: Confirms that the remaining stored predictions, which the result lists in `left`, belong to other
+            people.
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:

@@ -42,7 +42,7 @@ class Erasure:
         unverified: Those of `versions` whose training data is not fully on record.
         has_quotes: Whether there are checkpoints, results of the monitor or messages, which may quote the rows.
         quoted_by: After the erasure, the remaining versions whose `lake.sql` names an erased value.
-        known_to: After the erasure, the remaining versions that have a text of `mask` as a category.
+        known_to: The versions that remain after the erasure and still have a value of `mask` as a category.
         predictions: The number of rows to delete, for each folder or table of predictions or requests that is searched.
         drafts: The folders of unfinished scoring jobs. The erasure deletes the stale ones, or names them in `left`.
         left: One sentence for each kind of stored file that may hold the rows, and that the erasure does not clean.

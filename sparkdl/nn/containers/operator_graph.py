@@ -143,7 +143,11 @@ class OperatorGraph(Layer):
         return {name: lookup.positions for name, lookup in self._lookups.items() if lookup.is_computed}
 
     def compute_indices(self, x: Array) -> Array:
-        """Return a copy of x (N, ...) in which the columns of `list_computed_lookups` hold rows of their tables."""
+        """Run the index arithmetic, such as hashing, that precedes the graph's embedding lookups.
+
+        Return a copy of x (N, ...) in which the columns of `list_computed_lookups` hold the resulting embedding
+        indices.
+        """
         is_double = any(v.dtype == "float64" for v in self.variables if v.role == "parameter")
         run = Run(Ctx(keep=False), np.dtype(np.float64 if is_double else np.float32))
         values = self._constants | self._bind_inputs(split_inputs(self.inputs, x), run.dtype)
@@ -159,7 +163,7 @@ class OperatorGraph(Layer):
         return indices
 
     def without_index_arithmetic(self, tables: Collection[str]) -> Self:
-        """Return a graph whose inputs hold the rows of these tables, as those of `compute_indices` do."""
+        """Return a graph that skips the index arithmetic of these embedding tables. It takes `compute_indices(x)`."""
         return self.map_steps(lambda steps: remove_unused_steps(bypass_arithmetic(steps, tables), self._list_results()))
 
     @cached_property

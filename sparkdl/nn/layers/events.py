@@ -33,16 +33,17 @@ FREQUENT_VALUES = 3  # the rank at which a category's embedding is halved
 class EventPooling(Layer):
     """Embeds each event of an "events" column, and averages the embeddings of a history at several scales.
 
-    An event becomes `h = relu([z, 1] @ U + sum_c E[index_c])`. Its distances d from the row are its position from the
-    end, its age, and its difference in each matched field. Head k gives it the weight `exp(-sum_j rate_jk * d_j)`, with
-    learned positive rates. Each head outputs the weighted mean of h, and the logarithm of its total weight. The cost is
-    proportional to the number of events.
+    An event becomes `h = relu([z, 1] @ U + sum_c E[index_c])`. Its distances d are its position from the end of the
+    history, its age, and in each matched field its difference from the predicted row. Head k gives it the weight
+    `exp(-sum_j rate_jk * d_j)`, with learned positive rates. Each head outputs the weighted mean of h, and the
+    logarithm of its total weight. The cost is proportional to the number of events.
 
     Shapes: input (N, 1), with one encoded history per element; output (N, heads * (dim + 1)).
 
     Args:
         numbers: Number of numeric inputs z of an event.
-        sizes: Number of embeddings of each category field, most frequent first. All lie in one table.
+        sizes: Vocabulary size of each categorical field, whose indices are sorted by descending frequency. All fields
+            share one embedding table.
         has_age: Whether events have an age.
         matches: Number of fields that are compared with the row.
         dim: Embedding size.

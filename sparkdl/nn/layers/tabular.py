@@ -153,14 +153,14 @@ class TableEmbedding(Layer):
         return np.zeros(x.shape, dy.dtype) if ctx.dx else dy
 
     def locate_output(self, column: int) -> slice:
-        """Return where the column with this index is in an output row.
+        """Return the slice of an output row that holds the embedding of the input column with this index.
 
         :meta private:
         """
         return self._columns[column].outputs
 
     def embed_some_columns(self, p: Params, x: Array, chosen: Collection[int]) -> tuple[Array, Array]:
-        """Embed only the columns with these indices. Return the embeddings and their positions in an output row.
+        """Embed only the input columns in `chosen`. Return the embeddings and their positions in a full output row.
 
         :meta private:
         """

@@ -51,8 +51,10 @@ class GraphLoss(Loss):
         predicted: Number of leading outputs that are predictions, if the others serve only the loss.
         class_names: The names of the classes, if there is one class per position.
         is_sum: Whether a step follows the gradient of the sum over its minibatch. The reported loss is still a mean.
-        has_choices: Whether K probabilities are followed by the one-hot class, which need not be the most probable.
-        trims_padding: Whether the graph gets the lists of each length separately, because padding would change it.
+        has_choices: Whether the outputs are K probabilities followed by a one-hot encoding of the predicted class,
+            which need not be the most probable one.
+        trims_padding: Whether rows are grouped by length and passed without padding, because padding would change the
+            loss.
     """
 
     graph: Layer

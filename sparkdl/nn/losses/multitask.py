@@ -29,7 +29,7 @@ class MultiTask(Loss):
         weights: The weight of each loss. Defaults to 1.
         names: The labels in order. `fit` sets it.
         widths: The number of outputs of each label. `fit` sets it.
-        units: The divisor of each loss, which removes the unit of unscaled targets. `fit` sets it.
+        units: The divisor of each loss, which makes the losses of unscaled targets comparable. `fit` sets it.
     """
 
     losses: Sequence[Loss] = ()

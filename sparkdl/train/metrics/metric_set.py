@@ -192,7 +192,8 @@ class MetricSet:
         rows: The total number of rows that all accumulators will see. If it is 0, metric functions are skipped.
         unseen: The classes that the targets may have, but not the model. Their rows count as errors, and are left out
             of the loss and of other values that need the probability of the true class.
-        threshold: Decides the classes or tags for metrics such as precision, and names the positive of two classes.
+        threshold: The decision threshold that turns probabilities into classes or tags, for metrics such as precision.
+            It also says which of two classes is positive.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -249,7 +250,7 @@ class MetricSet:
                 )
 
     def allow_unseen(self, classes: tuple[Label, ...]) -> MetricSet:
-        """Return a copy that counts all labels after the model's `classes`, if it has any, as one unseen class.
+        """Return a copy that treats every label index beyond the model's `classes` as one unseen class.
 
         :meta private:
         """
@@ -267,7 +268,7 @@ class MetricSet:
 
     @cached_property
     def function_metrics(self) -> list[FunctionMetric]:
-        """The metrics that are functions, each sized to collect `rows` rows."""
+        """The metrics that wrap a user's function, each with a buffer for the predictions of `rows` rows."""
         is_tagged = self.loss.target == "values" and self.loss.from_logits
         options: dict[str, Any] = {"kind": "tags" if is_tagged else self.loss.target}
         options |= {"quantiles": len(self._quantile_levels), "rows": self.rows * self._positions_per_row}

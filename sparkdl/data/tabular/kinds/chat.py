@@ -105,7 +105,9 @@ class Chat(GeneratingKind):
         return replace(self, **{name: getattr(trained, name) for name in names})
 
     def check_training_rows(self, notices: Mapping[str, int], rows: int, is_new: bool) -> None:
-        """Raise DataError if the `notices` of reading `rows` rows show that many would be mislearned or skipped.
+        """Raise DataError if many training chats are malformed or too long.
+
+        `notices` maps each problem to the number of rows that have it, out of `rows`.
 
         :meta private:
         """

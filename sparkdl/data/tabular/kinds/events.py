@@ -51,9 +51,9 @@ class Events(VariableLengthKind):
     the fields and the matches.
 
     Args:
-        time: A time column among the features, at which the row is predicted. Events that are not known to be earlier
-            are left out with a warning, and later values of other time fields are missing. If `fit` infers the fields
-            and finds no `age`, it defaults to `data.valid_time`, if that is a feature.
+        time: A time column among the features, at which the row is predicted. Events that may be at or after that time
+            are dropped with a warning. In the other time fields, later times become missing values. If `fit` infers the
+            fields and finds no `age`, it defaults to `data.valid_time`, if that is a feature.
         length: Number of latest events to keep.
         numbers: The fields that hold numbers, Booleans or durations.
         categories: The fields that hold strings or integer codes.
@@ -61,8 +61,8 @@ class Events(VariableLengthKind):
             else at the latest event.
         age: A numeric field with the time since the event, as `attach_events` adds. Events with a negative age are left
             out with a warning.
-        matches: Pairs of a field and a feature column of the same meaning. The network sees whether an event has the
-            row's category, or how far its number is from the row's.
+        matches: Pairs of an event field and a feature column with the same meaning, such as a past and the current
+            merchant. The network gets whether the two categories are equal, or the difference of the two numbers.
     """
 
     time: str = ""
@@ -96,12 +96,12 @@ class Events(VariableLengthKind):
 
     @property
     def fields(self) -> tuple[str, ...]:
-        """The names of all fields that are read."""
+        """The names of all event fields that the model reads."""
         return (*self.age_fields, *self.numbers, *self.categories)
 
     @property
     def age_fields(self) -> tuple[str, ...]:
-        """The fields that are stored as ages. The first one orders the events."""
+        """The names of the event fields that are converted to ages. Events are sorted by the first one."""
         return (self.age, *self.times) if self.age else self.times
 
     @property
@@ -111,7 +111,7 @@ class Events(VariableLengthKind):
 
     @property
     def row_columns(self) -> tuple[str, ...]:
-        """The other columns of a row that are needed to read its events."""
+        """The names of the row's other columns that encoding its events needs: `time` and the matched columns."""
         return tuple(dict.fromkeys(name for name in (self.time, *(column for _, column in self.matches)) if name))
 
     def inherit(self, trained: Self) -> Self:

@@ -130,7 +130,7 @@ class Number(Kind):
 
     @property
     def checks_unit(self) -> bool:
-        """Whether a number without the unit may have another size, as 0.55 beside "55%"."""
+        """Whether to reject numbers that lack the unit, because their scale is ambiguous, as for 0.55 beside "55%"."""
         return self.needs_unit or (self.unit == "%" and ANY_WORD in self.markers)
 
     def _check_unit(self, name: str, texts: pa.Array, problems: InvalidRowCollector) -> None:

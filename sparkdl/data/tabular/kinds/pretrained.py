@@ -156,7 +156,8 @@ class Text(PretrainedKind):
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
         max_length: Number of tokens to keep. 0 means the encoder's limit, or the whole text for n-grams. A warning
-            counts the truncated rows. If most rows lose over half their text, a new fit with labels requires it.
+            counts the truncated rows. If most rows would lose over half their text, a supervised fit from scratch
+            raises an error unless `max_length` is set.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
