@@ -64,6 +64,26 @@ def test_url_passwords_with_a_slash_are_masked(url, password):
 
 
 @pytest.mark.parametrize(
+    ("url", "password"),
+    [
+        ("https://jo.doe:{}@mlflow.example", "2024/summer"),
+        ("https://me:{}@tracker:5000", "443/summer"),
+        ("http://me:{}@localhost/x", "80/summer"),
+        ("postgresql://me:{}@db/x?sslmode=require", "2024?summer"),
+        ("postgresql://me:{}@db/x", "2024;summer"),
+        ("postgresql://me:{}@db/x", "su/mm?e=r"),
+    ],
+)
+def test_url_passwords_that_resemble_a_port_or_a_query_are_masked(url, password):
+    assert redact(url.format(password)) == url.format("***")
+
+
+@pytest.mark.parametrize("url", ["jdbc:sqlserver://db:1433;user=me@corp", "http://a.example:8080/x?to=me@corp.example"])
+def test_port_before_a_parameter_with_an_at_sign_is_not_a_password(url):
+    assert redact(url) == url
+
+
+@pytest.mark.parametrize(
     "url", ["hdfs://nn:8020/user/me@corp", "https://a.example:8443/@me", "postgresql://db:5432/x?user=me@corp"]
 )
 def test_port_before_a_path_with_an_at_sign_is_not_a_password(url):
