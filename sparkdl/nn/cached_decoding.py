@@ -37,6 +37,7 @@ class Memory:
         caches: Each block's keys and values (2, S, heads, d) of all rows.
         starts: Each row's first slot in the caches.
         counts: Each row's number of slots.
+        bias: What each slot (S,) adds to its attention scores.
     """
 
     net: EncoderDecoder
@@ -44,6 +45,7 @@ class Memory:
     caches: list[Array]
     starts: Array
     counts: Array
+    bias: Array
 
     def select(self, rows: Any) -> Memory:
         """Return the memory of some rows, which shares the caches."""
@@ -90,7 +92,7 @@ def _encode(net: EncoderDecoder, p: Params, sources: Array) -> Memory:
     run.encoder_input = sources
     counts = run.encode(p)
     caches = [np.ascontiguousarray(run.project_memory(p[f"block_{i}"])) for i in range(net.depth)]
-    return Memory(net, p, caches, np.cumsum(counts) - counts, counts)
+    return Memory(net, p, caches, np.cumsum(counts) - counts, counts, np.zeros(counts.sum(), run.memory.dtype))
 
 
 class Decoding:
@@ -149,6 +151,8 @@ class _Step(CrossAttentionPass):
         self.own_caches = iter(state.caches)
         self.encoder_caches = iter(state.memory.caches)
         self.encoder_slots = state.memory.starts[:, None] + np.arange(state.memory.counts.max())
+        bias = state.memory.bias.take(self.encoder_slots, mode="clip")
+        self.encoder_bias = np.repeat(bias[:, None], self.net.heads, axis=1)
 
     def run_blocks(self, p: Params, h: Array) -> Array:
         """Return the final states (R, width) for the embeddings h."""
@@ -168,5 +172,4 @@ class _Step(CrossAttentionPass):
     def _attend_to_memory(self, p: Params, q: Array) -> Array:
         slots = self.encoder_slots
         queries = q.reshape(len(slots), -1, *q.shape[1:])  # the beams of a row attend together
-        no_bias = np.zeros((self.net.heads, slots.shape[1]), q.dtype)
-        return attend_to_cache(queries, next(self.encoder_caches), slots, self.state.memory.counts, no_bias)
+        return attend_to_cache(queries, next(self.encoder_caches), slots, self.state.memory.counts, self.encoder_bias)

@@ -15,13 +15,14 @@ from sparkdl.ops.attention import softmax_in_place
 def attend_to_cache(q: Array, cache: Array, slots: Array, counts: Array, bias: Array) -> Array:
     """Return the attention's results (N, G, h, d) for the G queries q (N, G, h, d) of each of N samples.
 
-    `cache` (2, S, h, d) holds keys and values, of which sample n sees those at `slots[n, :counts[n]]`. `bias` (h, T) is
-    added to the scaled scores, where T is the width of `slots`.
+    `cache` (2, S, h, d) holds keys and values, of which sample n sees those at `slots[n, :counts[n]]`. `bias` (h, T) or
+    (N, h, T) is added to the scaled scores, where T is the width of `slots`.
     """
     y = np.empty(q.shape, q.dtype)
+    bias = np.broadcast_to(bias, (len(q), *bias.shape[-2:]))
     for n, count in enumerate(counts):
         k, v = cache[:, slots[n, :count]].swapaxes(1, 2)
-        scores = q[n].swapaxes(0, 1) @ k.swapaxes(1, 2) / math.sqrt(q.shape[3]) + bias[:, None, :count]
+        scores = q[n].swapaxes(0, 1) @ k.swapaxes(1, 2) / math.sqrt(q.shape[3]) + bias[n, :, None, :count]
         softmax_in_place(scores, 1.0)
         y[n] = (scores @ v).swapaxes(0, 1)
     return y

@@ -30,7 +30,9 @@ def attend_to_cache(q: Array, cache: Array, slots: Array, counts: Array, bias: A
     """Return the attention's results (N, G, h, d) for the G queries q (N, G, h, d) of each of N samples."""
     if not q.dtype == cache.dtype == bias.dtype == np.float32 or q.shape[3] % LANES:
         return NotImplemented
-    q, cache, slots, counts, bias = map(np.ascontiguousarray, (q, cache, slots, counts, bias))
+    q, cache, slots, counts, bias = map(
+        np.ascontiguousarray, (q, cache, slots, counts, bias.reshape(-1, slots.shape[1]))
+    )
     weights = np.full((math.prod(q.shape[:3]), slots.shape[1] + SLOTS), -np.inf, q.dtype)
     _score_keys(q, cache, slots, counts, bias, 1 / math.sqrt(q.shape[3]), weights)
     _apply_softmax_in_place(weights, np.float32(1))
@@ -59,6 +61,7 @@ def _score_keys(q: Real4, cache: Real4, slots: Index2, counts: Index1, bias: Rea
             keys = _locate_slots(cache[0], slots[n], t, counts[n])
             upcoming = _locate_slots(cache[0], slots[n], t + SLOTS, counts[n])
             for h in range(heads):
+                addends = bias[(n * heads + h) % len(bias)]
                 for g in range(queries):
                     row = (n * queries + g) * heads + h
                     s0 = s1 = s2 = s3 = fill_vector(q, 0)
@@ -70,7 +73,7 @@ def _score_keys(q: Real4, cache: Real4, slots: Index2, counts: Index1, bias: Rea
                         s3 = multiply_add(x, load_vector(keys[3] + j), s3)
                     sums = sum_of_elements(s0), sum_of_elements(s1), sum_of_elements(s2), sum_of_elements(s3)
                     for i in range(min(SLOTS, counts[n] - t)):
-                        scores[row, t + i] = scale * sums[i] + bias[h, t + i]
+                        scores[row, t + i] = scale * sums[i] + addends[t + i]
                 _prefetch_head(upcoming, h, d)
 
 
