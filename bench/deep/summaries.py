@@ -102,9 +102,10 @@ def report(results: dict[str, Any]) -> None:
     for side, (own_seconds, answers) in results.items():
         pairs = list(zip(answers, expected, strict=True))
         words = np.mean([difflib.SequenceMatcher(None, a.split(), b.split()).ratio() for a, b in pairs])
+        equal = sum(a == b for a, b in pairs)
         print(
-            f"{side}: {own_seconds:.1f} s, {seconds / own_seconds:.2f} times as fast; {sum(a == b for a, b in pairs)} of "
-            f"{len(pairs)} summaries and {words:.0%} of the words equal; {len(' '.join(answers).split())} words"
+            f"{side}: {own_seconds:.1f} s, {seconds / own_seconds:.2f} times as fast; {equal} of {len(pairs)} "
+            f"summaries and {words:.0%} of the words equal; {len(' '.join(answers).split())} words"
         )
 
 

@@ -46,6 +46,11 @@ class Search:
     top_p: float = 1.0
     scores: bool = False
 
+    def is_cut(self, tokens: Sequence[int]) -> bool:
+        """Return whether an answer has no stop token, or one that was forced."""
+        is_forced = self.forced_eos_token_id is not None and len(tokens) == self.max_new_tokens
+        return is_forced or not tokens or tokens[-1] not in self.stops
+
 
 class Answer(NamedTuple):
     """The generated token IDs, with the stop token if one was reached, and the sum of their log-probabilities."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -28,6 +28,9 @@ from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train.metrics import Perplexity
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained.tokenizer import Tokenizer
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +105,8 @@ class Generation(Task):
     def draw_examples(self, rng: np.random.Generator, model: nn.Model, data: DataInfo) -> tuple[Array, Array]:
         if isinstance(kind := get_chat_kind(data.spec), Speech):
             return kind.draw_examples(rng, data.train_rows, round(get_mean_tokens(data)[0]))
-        answer, length = (min(round(count), model.in_shape[0]) for count in get_mean_tokens(data))
+        limit = cast("Tokenizer", kind.get_encoder().processor).max_length
+        answer, length = (min(round(count), limit) for count in get_mean_tokens(data))
         x = np.zeros((data.train_rows, *model.in_shape))
         x[:, :length] = rng.integers(1, 3, (len(x), length))
         x[:, length - answer : length] *= -1
@@ -170,17 +174,21 @@ class AnswerDecoder(Decoder):
         stops = kind.get_encoder().chat_format.stops
         copies = [self.copies[row] for row in rows] if self.copies else None
         if isinstance(decoder, nn.EncoderDecoder):
+            search = kind.build_search()
             rngs = create_generators(prompts, kind.seed, copies) if kind.temperature else []
-            answers = search_texts(decoder, p, x[rows], kind.build_search(), rngs)
+            answers = search_texts(decoder, p, x[rows], search, rngs)
+            cut = sum(map(search.is_cut, answers))
         else:
-            answers = generate_tokens(
+            generated = generate_tokens(
                 decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed, copies=copies
             )
-        z = np.full((len(x), max(map(len, answers), default=1)), np.nan)
+            answers = [[token for token in tokens if token not in stops] for tokens in generated]
+            cut = sum(tokens[-1] not in stops for tokens in generated)
+        z = np.full((len(x), 1 + max(map(len, answers), default=0)), np.nan)
         for row, tokens in zip(rows, answers, strict=True):
             z[row] = 0
-            z[row, : len(tokens)] = [0 if token in stops else token + 1 for token in tokens]
-        return z, sum(tokens[-1] not in stops for tokens in answers)
+            z[row, : len(tokens)] = np.add(tokens, 1)
+        return z, cut
 
     def convert_tokens(self, z: Array) -> Array:
         """Return the texts (N,) of raw outputs, with None for the rows without a prompt."""
