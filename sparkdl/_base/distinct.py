@@ -1,4 +1,4 @@
-"""The distinct rows of a matrix, for work that need not be repeated."""
+"""Deduplication of a matrix's rows, so that a function is computed only once per distinct row."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sparkdl._base.typing import Array
 
 
 def find_distinct_rows(x: Array) -> tuple[Array, Array]:
-    """Return a position of each bitwise distinct row of x (N, width), and the index (N,) of each row among those."""
+    """Deduplicate x (N, width) bitwise. Return the indices of its distinct rows, and the inverse indices (N,)."""
     buffers = [None, pa.py_buffer(np.ascontiguousarray(x))]
     size = x.shape[1] * x.itemsize
     rows = pa.Array.from_buffers(pa.int64() if size == 8 else pa.binary(size), len(x), buffers)
@@ -25,6 +25,6 @@ def find_distinct_rows(x: Array) -> tuple[Array, Array]:
 
 
 def apply_to_distinct_rows(function: Callable[[Array], Array], x: Array) -> Array:
-    """Return `function(x)` for a function that maps each row of x (N, width) by itself."""
+    """Return `function(x)` for a row-wise function, computing it only once per distinct row of x (N, width)."""
     positions, index = find_distinct_rows(x)
     return function(x) if len(positions) == len(x) else function(x.take(positions, axis=0)).take(index, axis=0)

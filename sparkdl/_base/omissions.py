@@ -1,7 +1,7 @@
 """Settings that the user has omitted, and for which a rule may choose a value.
 
-The public signatures have plain defaults, such as `epochs=10`. An omitted setting therefore holds that value in a
-marked type. The mark is on the value, because only then does it survive `dataclasses.replace`.
+The public signatures have plain defaults, such as `epochs=10`. An omitted setting therefore holds that value as an
+instance of a special subclass. The value itself carries this information, so that it survives `dataclasses.replace`.
 """
 
 from __future__ import annotations

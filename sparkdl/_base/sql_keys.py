@@ -1,4 +1,4 @@
-"""Finding the keys that a SQL query passes to encryption functions."""
+"""Finding the encryption keys in a SQL query, so that they can be masked."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _AES_KEY = re.compile(r"""['"](.{16}|.{24}|.{32}|[\da-f]{48}|[\da-f]{64}|.{43}=)
 
 
 def find_key_literals(text: str) -> list[Token]:
-    """Return the literals from which the keys in a query are made, in order. The query may be part of a message.
+    """Return the literals that make up the encryption keys in a SQL query, which may be part of a longer message.
 
     The position of the key is known for Spark's AES functions. Of similar functions, every literal counts as a key.
     """
@@ -69,7 +69,7 @@ def _split_arguments(tokens: Sequence[Token], opening: str = "(", closing: str =
 
 
 def _find_aliased_literals(text: str, key: Sequence[Token]) -> Iterator[Token]:
-    """Yield the literals in each `expression AS name` whose name a key's expression uses."""
+    """Yield the literals of each `expression AS name` whose name occurs in the expression of an encryption key."""
     names = set(map(_to_word, key))
     tokens = _tokenize(text)
     for i in range(1, len(tokens) - 1):

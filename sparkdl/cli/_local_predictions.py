@@ -96,7 +96,7 @@ def write_local_predictions(
 
 
 def _choose_copied_types(files: FileDataset, file_format: str) -> dict[str, pa.DataType]:
-    """Return the types that Spark would write, except for the stored copies and for times that have nanoseconds."""
+    """Choose the output types of copied input columns: Spark's, except for original values and nanosecond times."""
     types = {f.name: f.type if f.name.startswith(ORIGINAL) else to_spark_compatible_type(f.type) for f in files.schema}
     for name in map_copied_columns(files.schema.names).values():
         kind = files.schema.field(name).type

@@ -25,7 +25,8 @@ def format_csv(
 ) -> Iterator[str]:
     """Yield the header and then the lines of each batch. Nested values are written as JSON.
 
-    `disabled` has the writer options that are false, in lower case. `mark` is the quote, and `end` the line end.
+    `disabled` has the lowercase names of the writer options that are false. `mark` is the quote character, and `end`
+    the line terminator.
     """
     formula = re.compile(FORMULA, re.ASCII)
     special = (sep if "escapequotes" in disabled else sep + mark) + "\r\n"

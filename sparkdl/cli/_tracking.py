@@ -38,7 +38,7 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
 
 
 def log_results(config: Config, trackers: Sequence[Tracker], model: TrainedModel, metrics: Mapping[str, Any]) -> None:
-    """Give the trackers the saved model and its metrics. Raise IncompleteError if MLflow does not take them."""
+    """Log the saved model and its metrics to the trackers. Raise IncompleteError if logging to MLflow fails."""
     folder = config.output.model
     for tracker in reversed(trackers):  # MLflow last, because only that step is repeated
         if folder is None or not isinstance(tracker, MlflowRun):
@@ -57,7 +57,7 @@ def log_results(config: Config, trackers: Sequence[Tracker], model: TrainedModel
 
 
 def has_unlogged_model(config: Config) -> bool:
-    """Return whether the output holds a model that awaits MLflow, and that this job is not to replace."""
+    """Return whether the output folder holds a model that is not yet logged to MLflow, and will not be overwritten."""
     folder = config.output.model
     if folder is None or config.output.overwrite:
         return False

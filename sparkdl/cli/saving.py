@@ -163,5 +163,5 @@ def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
 
 
 def _copy_model_access(path: str) -> None:
-    """Restrict a file in a model's folder like the model."""
+    """Give a file in a model's folder the permissions of its model.json."""
     copy_access(resolve_filesystem(path), posixpath.join(posixpath.dirname(path), "model.json"), path)

@@ -3,7 +3,8 @@
 Each file holds one kernel for one argument signature: a SHA-256 checksum followed by numba's pickle of the machine
 code. The folder name identifies the format version and the compilation target, and the file name identifies the source
 code, so outdated files are never read. Files are written atomically, and reach other hosts only as part of the user's
-own Python environment or Spark job. There, code for the CPU's instruction set level stands in for code for its model.
+own Python environment or Spark job. On those hosts, code that was compiled for the CPU's instruction set level is used
+if there is none for the exact CPU model.
 
 Loading a file executes its content. Files are therefore ignored unless they belong to the current user, root or the
 owner of the installed package or Python environment, and are not world-writable.

@@ -102,7 +102,7 @@ def use_numpy_in_thread() -> Iterator[None]:
 
 
 def use_numpy_if(is_small: bool) -> AbstractContextManager[None]:
-    """Return the context of a job in the calling thread: NumPy if the job is small and the user forces no kernels."""
+    """Return a context in which this thread uses NumPy if `is_small`, unless the user has forced compiled kernels."""
     return use_numpy_in_thread() if is_small and is_left_to_size() else nullcontext()
 
 
@@ -112,7 +112,10 @@ def is_left_to_size() -> bool:
 
 
 def iterate_with_numpy[R](items: Iterator[R]) -> Generator[R]:
-    """Compute each item as a small job. Unlike a `with` block in a generator, this ends whenever the caller runs."""
+    """Yield the items of an iterator, computing each with NumPy instead of compiled kernels.
+
+    Unlike a `with` block in a generator, this does not affect the caller's code between items.
+    """
     while (item := _call_with_numpy(next, items, None)) is not None:
         yield item
 

@@ -180,7 +180,7 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
 
 
 def _delay_labels_by_gap(lake: LakeConfig, spec: DataSpec) -> LakeConfig:
-    """Keep the gap of the validation rows before the partitions that a run evaluates on, too."""
+    """Return `[lake]` with `label_delay` set to `data.valid_gap`. Raise ConfigError if their units are incompatible."""
     if lake.type == "string" or (lake.type == "int" and lake.partition != spec.valid_time):
         raise ConfigError(
             f"data.valid_gap = {spec.valid_gap:g} cannot be converted to partitions of lake.type {lake.type!r}. Set "

@@ -85,12 +85,14 @@ class RunOptions(NamedTuple):
     """How a fit or search derives its features, examples and losses. A resumed run keeps its options.
 
     Attributes:
-        learns_full_state: Whether a forecaster normalizes its keys and finds walks, and a recommender caps its window.
+        learns_full_state: Whether a forecaster normalizes its series IDs and detects random walks, and a recommender
+            caps its window.
         reads_contents: Whether inference inspects the values in lists, and a PyTorch module's label names and loss.
         guesses_features: Whether the features are inferred again, instead of being those of the checkpoint.
-        reviews_guesses: Whether inference checks integer lists and labels for another reading.
+        reviews_guesses: Whether inference checks integer lists and labels for other interpretations, such as token IDs.
         imports_training_step: Whether a `LightningModule` trains with its `training_step`, and a module keeps the task.
-        scores_positive_class: Whether "f1", "precision" and "recall" of two classes do so, instead of averaging both.
+        scores_positive_class: Whether "f1", "precision" and "recall" of two classes score the positive class, instead
+            of averaging both.
         rate_chooses_tuning: Whether a low learning rate tunes all weights of a pretrained model instead of adapters.
         checks_int8: Whether a pretrained model trains in int8 only after a check of its gradient.
     """

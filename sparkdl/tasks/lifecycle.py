@@ -34,7 +34,7 @@ class TrainingRows(NamedTuple):
 
 
 class PredictionKeys(NamedTuple):
-    """The columns by which a stored prediction is found in a lake, and whether its rows span all partitions."""
+    """The columns that match a stored prediction to its lake rows, and whether those rows span all partitions."""
 
     columns: Sequence[str]
     spans_partitions: bool = False
@@ -205,7 +205,7 @@ class TaskLifecycle:
         return "data", spec
 
     def with_basic_state(self) -> Self:
-        """Return the task that converts rows to examples for a run without `RunOptions.learns_full_state`."""
+        """Return the task to use if `RunOptions.learns_full_state` is false, as when an older run is resumed."""
         return self
 
     def limit_state(self, saved: Mapping[str, Any]) -> Self:
@@ -393,7 +393,7 @@ class TaskLifecycle:
         return partition
 
     def describe_prediction_keys(self, row_keys: Sequence[str]) -> PredictionKeys:
-        """Return what identifies the subject of a prediction, given the columns that identify a lake's row."""
+        """Return the columns that identify what a prediction is about, given the key columns of the lake's rows."""
         return PredictionKeys(row_keys)
 
     def describe_view(self, data: DataInfo) -> object:

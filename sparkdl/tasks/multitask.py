@@ -1,4 +1,4 @@
-"""Several labels of different kinds, which share one network."""
+"""Multitask learning: one network predicts several labels, each a class or a number."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def _select_classes(z: Array, own: tuple[Label, ...], wanted: tuple[Label, ...])
 
 
 def _choose_loss(name: str, classes: tuple[Label, ...], given: Loss | None) -> Loss:
-    """Return the user's loss of a label, without the scaling of an earlier fit, or else the default."""
+    """Return the loss for one label: the user's `given` one without any stored target scaling, or else the default."""
     default = MSE() if not classes else SoftmaxCrossEntropy() if len(classes) > 2 else BinaryCrossEntropy()
     loss = unwrap_loss(given or default)
     if (loss.target, loss.from_logits, loss.of_errors) != (default.target, default.from_logits, default.of_errors):

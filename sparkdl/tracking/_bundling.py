@@ -62,7 +62,7 @@ def _read_source(spec: Any) -> bytes | None:
 
 
 def _find_module(name: str, own: Collection[str]) -> ModuleSpec | None:
-    """Locate a module of the user. Unlike `find_spec`, this does not import the module's packages."""
+    """Locate a user-defined module. Unlike `find_spec`, this does not import the module's packages."""
     parent = name.rpartition(".")[0]
     if parent:
         folders = getattr(_find_module(parent, own), "submodule_search_locations", None) or ()

@@ -137,7 +137,7 @@ def _require_room(udf_type: str | None, outputs: Array | pd.DataFrame) -> None:
 
 
 def _protect_nulls(labels: Array) -> pd.DataFrame:
-    """Wrap labels of the UDF's type in a frame that ignores MLflow's casts, which turn None into text or fail."""
+    """Wrap predicted labels in a DataFrame that ignores MLflow's casts, which would turn None into text or fail."""
     import pandas as pd
 
     casts = dict.fromkeys(("map", "applymap", "select_dtypes", "astype"), lambda self, *_, **__: self)

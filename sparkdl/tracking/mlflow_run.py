@@ -129,7 +129,7 @@ class MlflowRun(Tracker):
             raise IncompleteError(f"The model could not be logged to MLflow ({redact_text(str(e))}).", model) from e
 
     def _ensure_run(self) -> str:
-        """Return the ID of the latest run. Without a fit, reopen the run of a loaded state, or create one."""
+        """Return the MLflow run's ID. If no fit has started, reopen the run from a loaded state, or create one."""
         if self._client is None or self.run_id is None:
             self._client = create_client(self.uri, "tracking.mlflow", self.register)
             self.run_id = self._resume_or_create_run({}, self.run_id)

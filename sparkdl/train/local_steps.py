@@ -168,9 +168,10 @@ def is_algorithm_specified(period: int, is_default_optimizer: bool) -> bool:
 
 
 def choose_policy(*, fixes_batches: bool = False, is_warm_start: bool = False) -> LocalStepPolicy:
-    """Return the policy of a fit. `fixes_batches` says that the user has set their size or number.
+    """Return a fit's `LocalStepPolicy`. `fixes_batches` is true if the user has set the batch size or step count.
 
-    A warm start keeps its batches too, and its changes are too small for bfloat16 weights.
+    A warm start also keeps its batch size. It exchanges exact weights in gossip, because its updates are too small for
+    bfloat16.
     """
     policy = POLICY._replace(gossip_bits=EXACT_BITS) if is_warm_start else POLICY
     return policy._replace(batch_factor=1) if fixes_batches or is_warm_start else policy

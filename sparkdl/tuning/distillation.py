@@ -192,7 +192,10 @@ def _finish_student(student: TrainedModel, teacher: TrainedModel, request: FitRe
 
 
 def _find_rival(teacher: TrainedModel, info: DataInfo, has_own_labels: bool) -> TrainedModel | None:
-    """Return the part of the teacher to which the student's validation rows are new, or None if there is none."""
+    """Return the model to compare a student with: one that has not trained on the student's validation rows.
+
+    That is the teacher, or the first network of a bagged teacher, or else None.
+    """
     if has_own_labels and info.valid_rows:
         return None
     parent = None if teacher.verdict is None else Parent(vars(teacher.verdict), teacher.data)

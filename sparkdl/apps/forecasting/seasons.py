@@ -103,7 +103,7 @@ def _average_known(values: Array) -> Array:
 
 
 def average_around(values: Array, width: int) -> Array:
-    """Average the `width` values (N, T) around each position. NaN is a gap."""
+    """Compute the centered moving average of values (N, T) over `width` steps, ignoring NaN."""
     length = values.shape[1]
     is_known = ~np.isnan(values)
     first = width // 2 + 1

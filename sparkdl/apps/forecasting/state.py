@@ -89,7 +89,7 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
 
 
 def _list_series(data: Frame, spec: TimeSeries, static: str) -> Frame:
-    """Return a row for each series and its value in a static column. The targets of one series count once."""
+    """Return the distinct pairs of a series and its value in the column `static`. Several targets count once."""
     names = [*(key for key in spec.keys if (key, spec.target) != (SERIES, VALUE)), static]
     return data.dropDuplicates(names) if is_spark(data) else data.group_by(names).aggregate([])
 

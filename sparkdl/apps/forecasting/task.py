@@ -121,7 +121,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         return self._normalize_keys(super().open_frame(data, is_complete=is_complete))
 
     def _normalize_keys(self, rows: Frame) -> Frame:
-        """Normalize the series' ids, unless the model tells "a" from "a "."""
+        """Normalize the series IDs, such as "a " to "a", unless the model was trained without that normalization."""
         return normalize_keys(rows, self.source.keys) if self.state.get("normalizes_keys", not self.state) else rows
 
     def tabulate_outcomes(self, rows: Frame, partition: str) -> Frame:

@@ -65,7 +65,7 @@ def is_robust(state: Mapping[str, Any]) -> bool:
 
 
 def expects_walks(state: Mapping[str, Any]) -> bool:
-    """Return whether a forecaster's simple forecasts allow for random walks."""
+    """Return whether a forecaster's baseline forecasts account for series that are random walks."""
     return bool(state.get("expects_walks"))
 
 

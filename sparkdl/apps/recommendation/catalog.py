@@ -153,7 +153,7 @@ class Catalog:
 
     @cached_property
     def _has_leading_spaces(self) -> bool:
-        """Whether all ids start with a space, as when the one after each separator of a CSV file was kept."""
+        """Whether all item IDs start with a space, as when a CSV file has a space after each separator."""
         return pa.types.is_string(self.ids.type) and not pc.match_substring_regex(self.ids, "^ [^ ]").false_count
 
     @cached_property

@@ -82,7 +82,7 @@ def select_top_k(queries: Array, table: Array, k: int, excluded: tuple[Array, Ar
 
 
 def _bound_kth_best(scores: Array, k: int) -> Array:
-    """Return a lower bound (N,) on each row's k-th best score: that among the maxima of many groups of columns."""
+    """Return a lower bound (N,) on each row's k-th highest score: the k-th highest maximum of groups of columns."""
     groups = min(scores.shape[1], GROUPS_PER_ITEM * k)
     grouped = scores[:, : scores.shape[1] // groups * groups].reshape(len(scores), -1, groups)
     return np.partition(grouped.max(axis=1), -k, axis=1)[:, -k]

@@ -408,7 +408,7 @@ def _count_examples(spec: Interactions, catalog: Catalog, rows: pa.Table, starts
 
 
 def _find_overlap(spec: Interactions, rows: pa.Table) -> Array:
-    """Return whether each event is both in the history and among the later ones. Sorting has made copies adjacent."""
+    """Return a mask of the events that occur both in the history and in the held-out rows. `rows` must be sorted."""
     if LATER not in rows.column_names or (spec.repeats and spec.time is None):
         return np.zeros(len(rows), bool)
     is_copy = np.arange(len(rows)) > 0
@@ -423,7 +423,7 @@ def _find_overlap(spec: Interactions, rows: pa.Table) -> Array:
 def _add_up_metrics(
     recommender: Recommender, names: list[str], keeps_history: bool, rows: pa.Table, starts: Array
 ) -> pa.Table:
-    """Sum the users' metrics. An event on both sides counts as history if `keeps_history`, and else as a later one."""
+    """Sum the ranking metrics over users. With `keeps_history`, an event in both sets is history, not a target."""
     is_shared = _find_overlap(recommender.spec, rows)
     kept = ~is_shared
     if is_shared.any():

@@ -73,7 +73,7 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, fewest_values: int) -
 
 
 def _count_fewest_rows(info: DataInfo) -> int:
-    """Return the rows that a value needs for a statistic that one of them can read."""
+    """Return the minimum row count of a value with target statistics. It is at least 2, as a row excludes itself."""
     return max(2, info.spec.min_stored_rows)
 
 

@@ -134,7 +134,7 @@ def _broadcast_pickled[T](spark: SparkSession, value: T, kernels: BroadcastValue
 
 @functools.lru_cache(maxsize=1)
 def _broadcast_kernels(spark: SparkSession, application: str, paths: tuple[Path, ...]) -> BroadcastValue[Any]:
-    """Broadcast the trusted ones of the cache files, as arrays that workers map, once per application."""
+    """Broadcast the trusted files of the compiled-kernel cache, once per application. Workers memory-map them."""
     files = {f"{path.parent.name}/{path.name}": content for path in paths if (content := read_trusted_file(path))}
     shared = _broadcast_pickled(spark, {name: np.frombuffer(file, np.uint8) for name, file in files.items()}, None)
     _delete_file_when_unused(shared._broadcast)

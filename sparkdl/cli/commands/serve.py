@@ -266,7 +266,7 @@ def _open_request_log(args: argparse.Namespace, settings: Mapping[str, Any], boa
 def _load_folder(
     path: str, int8: bool, skips_invalid: bool, features: Sequence[str] | None = None
 ) -> tuple[str, sparkdl.TrainedModel]:
-    """Load a model, whose version is the checksum of its weights and its threshold."""
+    """Load a model folder. Return its version, a checksum of the weights and the threshold, and the model."""
     model = open_model(path, features)
     threshold = str(model.data.threshold or "").encode()
     version = f"{zlib.crc32(model.params.tobytes() + threshold):08x}"

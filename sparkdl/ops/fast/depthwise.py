@@ -88,7 +88,7 @@ def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
 
 
 def _allocate_with_slack(shape: Shape, dtype: Any) -> Array:
-    """Return an uninitialized array after whose end a vector may be read or written."""
+    """Allocate an uninitialized array with spare bytes at its end, so that a SIMD load or store may overrun it."""
     return allocate_aligned((math.prod(shape) + BYTES,), dtype)[:-BYTES].reshape(shape)
 
 

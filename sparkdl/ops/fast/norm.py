@@ -63,7 +63,11 @@ def sum_axes(x: Array, axes: Shape, factors: Array | None = None) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def _plan_sum(shape: Shape, strides: Shape, axes: Shape) -> tuple[Any, ...] | None:
-    """Return the memory order, its inverse, the numbers of matrices and columns, and the sum's shape in that order."""
+    """Plan a sum over `axes` as column sums of a stack of matrices. Return None if it is small or not contiguous.
+
+    The plan has the axes in memory order, the inverse permutation, the numbers of matrices and columns, and the sum's
+    shape in memory order.
+    """
     order = sorted(range(len(shape)), key=lambda axis: -strides[axis])
     first = min(map(order.index, axes), default=0)
     groups, channels = (math.prod(shape[axis] for axis in part) for part in (order[:first], order[first + len(axes) :]))

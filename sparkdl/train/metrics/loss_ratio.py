@@ -1,4 +1,4 @@
-"""The primary metric of several labels of different kinds."""
+"""`LossRatio`, the primary metric of a multitask model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class LossRatio(Metric):
     target = "values"
 
     def accumulator_size(self, out_shape: Shape) -> int:
-        """The sums are those of `R2`, those of `LogLoss`, and the weight of each class."""
+        """Return the number of running sums: those of `R2` and of `LogLoss`, and the total weight of each class."""
         return 6 + max(*out_shape, 2)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:

@@ -20,7 +20,7 @@ DIGITS = 12  # that a mean weight keeps, which hides the rounding of its sum
 
 
 class Divisor(NamedTuple):
-    """A function of a step's weight and rows.
+    """Computes the number by which a step's gradient sums are divided, from its total sample weight and row count.
 
     Attributes:
         row_weight: The mean weight of all training rows, if they have weights.

@@ -139,7 +139,7 @@ class _SampleRows(BatchHook):
 
 
 class _CountRows(BatchHook):
-    """Tells each forward pass the number of rows in the whole step, and the step's values."""
+    """Batch hook that adds the global batch size and the step's row of `FitSpec.step_values` to the forward context."""
 
     def __init__(self, fit_spec: FitSpec) -> None:
         self._fit_spec = fit_spec
