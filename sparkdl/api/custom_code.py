@@ -1,4 +1,4 @@
-"""Find the parts of a model whose code is the user's. A saved model names them, but does not hold their code."""
+"""Finding the user-defined classes in a model. A saved model stores their names, but not their code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def list_model_classes(model: Model, task: Task) -> set[type]:
 
 
 def has_custom_code(model: Model, task: Task, metrics: tuple[Metric, ...]) -> bool:
-    """Return whether a layer, the loss, the task or a metric is the user's."""
+    """Return whether a layer, the loss, the task or a metric is user-defined."""
     if any(type(metric) not in METRICS.values() for metric in task.select_stored_metrics(metrics)):
         return True
     classes = list_model_classes(model, task)

@@ -114,7 +114,10 @@ def take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:
 
 
 def keep_integers(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph, is_needed: bool) -> DataSpec:
-    """Return a spec that rejects the integers that float32 rounds, if `is_needed` or an input needs all digits."""
+    """Return a spec that rejects integers that float32 would round, for the inputs that need exact integers.
+
+    With `is_needed`, all integer columns that feed float inputs are treated so.
+    """
     if scales_arrays(spec) or spec.numbers or any(len(x.shape) > 1 for x in graph.inputs if graph.in_shape == x.shape):
         return spec
     kinds = {}
@@ -126,7 +129,7 @@ def keep_integers(spec: DataSpec, features: Sequence[Column], graph: OperatorGra
 
 
 def _needs_digits(x: Argument, graph: OperatorGraph) -> bool:
-    """Return whether a graph takes an input's values for ids, or subtracts them from each other like timestamps."""
+    """Return whether a graph needs the exact values of the input x: it uses them as IDs, or takes their differences."""
     kept = {x.name}
     for step in graph.steps:
         count = sum(name in kept for name in iter_references(step.args))

@@ -101,7 +101,7 @@ def _describe_features(
     declared: Mapping[str, Shape],
     elements: Mapping[str, str],
 ) -> tuple[DataSpec, list[Column]]:
-    """Call `describe_features` with what the file says of the columns that `groups` binds to its inputs."""
+    """Call `describe_features` with the shapes and types that an ONNX file declares for each input's columns."""
     guesses = {}
     for name, (column,) in ((name, columns) for name, columns in groups.items() if len(columns) == 1):
         shape = declared[name]
@@ -114,7 +114,7 @@ def _describe_features(
 
 
 def _describe_input(name: str, shape: Shape, element: str, columns: Sequence[Column], is_image: bool) -> Argument:
-    """Describe an input, whose dynamic sizes its columns give. An image has its channels last."""
+    """Describe an ONNX input, taking its dynamic sizes from its feature columns. Images are channels-last."""
     dtype = "float" if element == "double" else element
     found = columns[0].shape if len(columns) == 1 else (len(columns),)
     if not all(shape) and not found and (element == "string" or columns[0].arrow_type != pa.null()):

@@ -65,7 +65,7 @@ def build_runtime_network(
 
 
 def _scales_by_batch(node: Any) -> bool:
-    """Return whether a node takes the range of a whole batch, so that each row must run alone."""
+    """Return whether an ONNX node scales by the range of the whole batch, so that each row must run alone."""
     has_axes = any(node.input[1:]) or any(attribute.name == "axes" for attribute in node.attribute)
     return "DynamicQuantize" in node.op_type or (node.op_type in ("ReduceMax", "ReduceMin") and not has_axes)
 
@@ -75,7 +75,7 @@ def _are_probabilities(y: Array) -> bool:
 
 
 def _probe(graph: RuntimeGraph) -> tuple[RuntimeGraph, list[Array]]:
-    """Run made-up rows. Return the graph with its batch size and its outputs' shapes, and those outputs."""
+    """Run an ONNX graph on random rows. Return a copy with its batch size and output shapes, and the outputs."""
     size = graph.batch_size
     for least in (0, 1):
         inputs = _draw_rows(graph, least, LIST_LENGTH)

@@ -31,7 +31,7 @@ LINEAR = ("addmm", "batchnorm", "bmm", "conv", "einsum", "embedding", "gemm", "l
 
 
 def name_final_operator(producers: Mapping[str, tuple[str, Sequence[str]]], output: str) -> str:
-    """Name the operator whose results an output holds, or return "linear" if they are unbounded.
+    """Return the name of the operator that computes a graph's output, or "linear" if the output is unbounded.
 
     `producers` maps each computed value to its operator and that operator's inputs.
     """

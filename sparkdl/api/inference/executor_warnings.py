@@ -28,7 +28,7 @@ Messages = dict[str, str]  # the first message of each template and column
 
 
 class _FirstMessages(AccumulatorParam[Messages]):
-    """Logs each new message where the sets are merged, which for a task's result is the driver."""
+    """Accumulator parameter that logs each distinct warning once, when the driver merges the results of tasks."""
 
     def zero(self, value: Messages) -> Messages:
         return {}

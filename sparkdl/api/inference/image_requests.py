@@ -27,7 +27,8 @@ def reject_image_paths(
 ) -> Iterator[pa.RecordBatch]:
     """Yield the batches, but raise DataError for a path in an image column that must not open files.
 
-    Unless `SPARKDL_IMAGE_PATHS` decides, only `path_columns` may open files. They default to those of training.
+    Unless `SPARKDL_IMAGE_PATHS` overrides it, only `path_columns` may open files. They default to the columns that held
+    paths in training.
     """
     allowed = info._path_columns if path_columns is None else path_columns
     closed = [name for name in list_image_columns(None, info) if not _allows_paths(default=name in allowed)]

@@ -105,9 +105,9 @@ def _takes_plain_arrays(info: DataInfo) -> bool:
 
 
 def build_crop_matrices(info: DataInfo) -> list[Array]:
-    """Return the matrices (H, H) and (W, W) that enlarge an array's center as that of a file, or [] without a crop.
+    """Return the interpolation matrices (H, H) and (W, W) that center-crop an image array and resize it back.
 
-    As in torchvision, a PyTorch module takes arrays that are already cropped.
+    Return [] if no crop applies. As in torchvision, a PyTorch module takes arrays that are already cropped.
     """
     spec = info.spec
     if spec.crop_fraction in (None, 1) or not spec.reading.crops_arrays or spec.reading.crops_after_resizing:

@@ -106,7 +106,7 @@ def _emit_predictions(writer: GraphWriter, model: Model, params: Array, x: Expor
 
 
 def _emit_decisions(writer: GraphWriter, y: ExportedTensor, threshold: DecisionThreshold) -> GraphOutput:
-    """Add the nodes of `DecisionThreshold.decide`. They give class indices (N,), or 0 or 1 for each tag (N, K)."""
+    """Add ONNX nodes that apply a decision threshold. They give class indices (N,), or 0 or 1 for each tag (N, K)."""
 
     def emit(op: str, *operands: ExportedTensor | Array) -> ExportedTensor:
         names = [

@@ -56,7 +56,11 @@ class Predictor:
         return iterate_with_numpy(chunks) if is_small else chunks
 
     def _plan_chunks(self, x: Features) -> tuple[bool, Iterator[Array]]:
-        """Return whether x is too small to repay compiling, and its lazy predictions. One row keeps its low latency."""
+        """Return whether to predict x with NumPy instead of compiled kernels, and an iterator over predicted chunks.
+
+        NumPy is chosen for inputs that are too small to repay compiling, except for a single row, where latency
+        matters.
+        """
         scorer = self._scorer
         if not isinstance(x, np.ndarray):
             with use_numpy_if(self._request_limit > 0):

@@ -44,16 +44,16 @@ class RuntimeGraph(OperatorGraph):
         return {name: value for name, value in super().__getstate__().items() if name != "_session"}
 
     def with_arrays(self, arrays: Mapping[str, Array]) -> Self:
-        """Attach the file, which is too large for the description of a network, in place."""
+        """Attach the contents of the ONNX file, in place. They are stored as an array, outside the network's JSON."""
         vars(self)["_file"] = arrays[FILE]
         return self
 
     def to_tensors(self) -> dict[str, Array]:
-        """Return the argument of `with_arrays`."""
+        """Return the contents of the ONNX file as a named array, which `with_arrays` accepts."""
         return {FILE: vars(self)["_file"]}
 
     def refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Raise ConfigError for a use that needs the network's layers or weights."""
+        """Raise ConfigError, because an operation needs layers or weights, which an ONNX Runtime graph lacks."""
         raise ConfigError(
             "This model runs on ONNX Runtime, so it cannot be trained, converted or asked for its inner values. "
             "Change the original model, and export it again."

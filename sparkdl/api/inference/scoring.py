@@ -324,7 +324,7 @@ class Scorer:
         return np.concatenate(chunks)
 
     def _score_classes(self, x: Array) -> Array:
-        """Return the scores (N, K, ...) from which the labels follow."""
+        """Return the class scores (N, K, ...) from which labels are chosen: probabilities, or a one-hot class."""
         if has_choices(self.model.loss) and not self.outputs.thresholds:
             return self._compute_outputs(x)[:, len(self.classes) :]
         return self.predict_preprocessed(x)

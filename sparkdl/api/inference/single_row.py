@@ -54,7 +54,8 @@ class RowEncoder:
 
     Args:
         info: The description of the training data.
-        report: Receives the network inputs of each request, except for one row whose values were all met before.
+        report: Callback that receives the network inputs of each request, except for a single row without any new
+            value.
     """
 
     def __init__(self, info: DataInfo, report: Callable[[Array], object] = len) -> None:
@@ -112,7 +113,7 @@ class RowEncoder:
         return None
 
     def _list_arrow_columns(self, x: pa.Table) -> list[list[Any]] | None:
-        """Return None if Python's values would lose what the batch path reads from the schema."""
+        """Return the Python values of each feature of an Arrow table, or None if encoding them needs the schema."""
         fields = list(map(x.schema.field, self._names))
         if any(field.metadata for field in fields) or {*(x.schema.metadata or ())} - {b"pandas"}:
             return None
@@ -124,7 +125,7 @@ class RowEncoder:
         return [column.to_pylist() for column in columns]
 
     def _list_pandas_columns(self, x: Any) -> list[list[Any]] | None:
-        """Return None if Python's values would lose what the batch path reads from the dtypes."""
+        """Return the Python values of each feature of a pandas frame, or None if encoding them needs the dtypes."""
         cells = dict(zip(x.columns.tolist(), zip(x.dtypes.tolist(), x.to_numpy(object).T, strict=True), strict=True))
         for dtype, values in map(cells.__getitem__, self._names):
             dtype = dtype.categories.dtype if hasattr(dtype, "categories") else dtype
@@ -159,7 +160,7 @@ def _unify_values(values: list[Any]) -> list[Any]:
 
 
 def _index_strings(feature: Feature, info: DataInfo) -> Encodings:
-    """Return the index of each string of a small vocabulary, if cleaning leaves all of them as they are."""
+    """Map each string of a small vocabulary to its index. Return {} if normalizing the strings would change any."""
     column, vocabulary = feature.column, feature.index_vocabulary
     is_plain = type(column.kind) is Category and column.source == "text" and column.scale is None
     if vocabulary is None or not is_plain or len(vocabulary.values) > MAX_INDEXED:

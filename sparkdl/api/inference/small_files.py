@@ -1,4 +1,4 @@
-"""Deciding whether scoring some rows is too little work to repay compiling."""
+"""Deciding whether a scoring job is so small that NumPy is faster than compiling the numba kernels."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TEXT_FACTOR = 8  # texts may be much longer than `RowCost` assumes
 
 
 def find_row_limit(scorer: Scorer, passes: int = 1) -> float:
-    """Return the number of rows from which a job is large, if it runs the network `passes` times for each row."""
+    """Return the row count from which compiling kernels pays off, if the network runs `passes` times per row."""
     model = scorer.model
     encoders = scorer.data.encoders.values()
     if model.precision != "float32" or any(encoder.precision != "float32" for encoder in encoders):
@@ -29,12 +29,15 @@ def find_row_limit(scorer: Scorer, passes: int = 1) -> float:
 
 
 def find_request_limit(scorer: Scorer) -> float:
-    """Return that limit for rows in memory. They may be one request of many, so NumPy must be nearly as fast."""
+    """Return the row count from which an in-memory prediction uses compiled kernels.
+
+    Such a call may be one request of many, so the limit is 0 unless NumPy is nearly as fast for this network.
+    """
     return min(MIN_ROWS, find_row_limit(scorer)) if TableScorer.match(scorer.model.net) else 0
 
 
 def read_ahead(batches: Iterable[pa.RecordBatch], limit: float) -> tuple[bool, Iterator[pa.RecordBatch]]:
-    """Return whether the batches have fewer rows than `limit`, and all batches. No more are read to find that out."""
+    """Read ahead up to `limit` rows. Return whether the batches have fewer, and an iterator over all batches."""
     spare_rows = limit
     batches = iter(batches)
     ahead = []

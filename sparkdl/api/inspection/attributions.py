@@ -177,7 +177,7 @@ class Explainer:
         return cls(features, encoded, output, ranks, reference, terms=None if values else terms)
 
     def count_predictions(self, scorer: Scorer) -> int:
-        """Return the most predictions that explaining and describing one row takes."""
+        """Return an upper bound on the number of predictions that explaining one row and its events takes."""
         removals = MAX_REMOVED_EVENTS * len(list_event_encoders(scorer.data.preprocess))
         return len(self.ranks) * (len(self.features) + 1) + removals
 
@@ -302,7 +302,7 @@ def _choose_typical_values(info: DataInfo, names: list[str]) -> dict[str, Any]:
 
 
 def _encode_baseline_row(info: DataInfo, row: Mapping[str, Any], values: Mapping[str, Any]) -> Array:
-    """Preprocess the row that attributions are relative to into a network input (1, width). The user gave `values`."""
+    """Preprocess the baseline row into a network input (1, width). `values` holds the user's part of the row."""
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
         x = _encode_values(info, fitted, row)
@@ -340,7 +340,7 @@ def _encode_value(info: DataInfo, feature: Feature, row: Mapping[str, Any]) -> A
 
 
 def _declare_unit(feature: Feature) -> Feature:
-    """Let a column take its typical value, which is a plain number."""
+    """Return a copy of a numeric feature that accepts numbers without its unit, such as its baseline value."""
     kind = feature.column.kind
     if not (isinstance(kind, Number) and kind.checks_unit):
         return feature

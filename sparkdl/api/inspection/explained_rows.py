@@ -28,7 +28,7 @@ MIN_EVENT_SHARE = 0.01  # of the largest effect in the history
 
 
 def list_output_owners(scorer: Scorer) -> list[tuple[str, Label]]:
-    """Return the label and the class of each output among labels of different kinds. A number repeats its label."""
+    """Return the (label, class) of each output of a multitask model. For a numeric label, both are the label's name."""
     spec = scorer.data.spec
     classes = {name: spec.label_classes.get(name) or (name,) for name in spec.label_columns if spec.label_tasks}
     return [(name, each) for name, own in classes.items() for each in (own[1:] if len(own) == 2 else own)]
@@ -75,7 +75,7 @@ class ExplainedRows:
         }
 
     def _read_typical(self, name: str, value: Any) -> Any:
-        """Return a feature's value in the baseline row. The model holds a duration as a number of its unit."""
+        """Return a feature's value in the baseline row, converted to a timedelta if the feature is a duration."""
         typical, fitted = self.reference[name], self.scorer.data.preprocess
         columns = fitted.columns if isinstance(fitted, TableEncoder) else ()
         unit = next((getattr(column.kind, "unit", "") for column in columns if column.name == name), "")
@@ -92,7 +92,7 @@ class ExplainedRows:
         return match_batch(row, self.scorer.data.scoring_spec.required_columns)
 
     def _read_values(self, row: Array | pa.RecordBatch) -> list[Any]:
-        """Return the value of each feature as it was given."""
+        """Return the raw value of each feature in a row, before preprocessing."""
         info = self.scorer.data
         if isinstance(row, np.ndarray):
             values = row.ravel().tolist()

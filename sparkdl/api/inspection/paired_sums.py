@@ -119,7 +119,7 @@ class MultiModelEvaluator:
         return cls(scorers, tuple(metric_sets), specs, task, targets)
 
     def with_unseen(self, labels: tuple[Label, ...]) -> MultiModelEvaluator:
-        """Return a copy that counts each of these labels, which no model knows, as a class of its own."""
+        """Return a copy that counts each of `labels`, which no model was trained on, as a separate class."""
         unseen = UnseenClasses(len(self.targets.classes), labels)
         return replace(self, unseen=labels, metric_sets=tuple(replace(m, unseen=unseen) for m in self.metric_sets))
 

@@ -1,4 +1,4 @@
-"""The lead of a report: a model's metrics on all given rows, and what each threshold would do."""
+"""The first section of a model's report: its metrics on all given rows, and its curves by decision threshold."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PERCENTS = np.arange(1, 101)
 
 
 def describe_performance(scorer: Scorer, evaluate: Evaluate, metrics: tuple[Metric, ...], data: Any) -> dict[str, Any]:
-    """Evaluate in one pass. Return the scalar "metrics", and for a yes-or-no decision its counts and curves."""
+    """Evaluate a model in one pass. Return its scalar "metrics", and for a binary decision its counts and curves."""
     positive = _find_positive(scorer)
     if positive is None:
         return {"metrics": _select_scalars(evaluate(data))}
@@ -57,7 +57,7 @@ def _select_scalars(results: dict[str, Any]) -> dict[str, float]:
 
 
 def _trace_curves(histogram: Array, threshold: float) -> dict[str, Any]:
-    """Return the lift of each top percentage of the rows, and the precision, recall and flagged share by threshold."""
+    """Compute the lift curve, and the precision, recall and positive rate by threshold, from a `ScoreHistogram`."""
     fp, tp, _ = count_flagged(histogram)
     share = (fp + tp) / (fp[0] + tp[0])
     recall = tp / tp[0]

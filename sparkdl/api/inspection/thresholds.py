@@ -30,7 +30,7 @@ Evaluate = Callable[..., dict[str, Any]]  # the method of a `TrainedModel`
 def create_threshold(
     scorer: Scorer, evaluate: Evaluate, source: Any, positive: Label | None, **goals: Any
 ) -> DecisionThreshold:
-    """Check the arguments of `TrainedModel.with_threshold`, and choose the value if they give a goal."""
+    """Build the threshold for `TrainedModel.with_threshold`. For a precision, recall or cost goal, tune it on rows."""
     if not scorer.bound_task.takes_threshold(scorer.model, scorer.data):
         prediction = scorer.bound_task.describe_prediction(scorer.model.loss, scorer.data)
         raise ConfigError(
@@ -69,7 +69,7 @@ def _check_goal(name: str, value: Any) -> Any:
 
 
 def guess_positive(scorer: Scorer) -> int:
-    """Return the index of the second of two classes, unless that is a name such as "ok" and more frequent."""
+    """Guess the index of the positive class: 1, unless class 1 is the more frequent and has a name such as "ok"."""
     second = scorer.classes[1]
     counts = scorer.data.class_counts or (0, 0)
     return 0 if isinstance(second, str) and second.lower() not in AFFIRMATIVE and counts[0] < counts[1] else 1
@@ -91,10 +91,10 @@ def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
 
 
 def choose_threshold(evaluate: Evaluate, data: Any, goal: DecisionThreshold, min_rows: int = 1) -> DecisionThreshold:
-    """Return `goal` with the value that meets it on the data, which must have `min_rows` positive rows.
+    """Return the threshold `goal` with a value that meets its precision, recall or cost goal on the data.
 
-    One pass reduces the rows to a histogram. The value is the edge of a bin, so its counts are exact, and rows with
-    equal probabilities stay together.
+    The data must have at least `min_rows` positive rows. One pass reduces the rows to a histogram. The value is the
+    edge of a bin, so its counts are exact, and rows with equal probabilities stay together.
     """
     metric = ScoreHistogram(1 if goal.positive is None else goal.positive)
     counts = evaluate(data, metrics=[metric]).get(metric.name, np.zeros((3, BINS)))
@@ -133,5 +133,5 @@ def choose_threshold(evaluate: Evaluate, data: Any, goal: DecisionThreshold, min
 
 
 def count_flagged(histogram: Array) -> Array:
-    """Return the sums (3, BINS) of each bin of a `ScoreHistogram` and of all higher bins."""
+    """Return the reverse cumulative sums (3, BINS) of a `ScoreHistogram`: the totals at or above each threshold."""
     return np.cumsum(histogram[:, ::-1], axis=1)[:, ::-1]
