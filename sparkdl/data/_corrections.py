@@ -14,15 +14,16 @@ from sparkdl.errors import DataError
 
 @dataclass(frozen=True)
 class Corrections:
-    """Exceptions to the rules by which rows are read. They follow from the data and the model that reads it.
+    """Adjustments to label parsing and to the validation split, derived from the data and from any stored model.
 
     Attributes:
         missing_labels: Labels whose rows are skipped.
         moved: Values of `hash_for_validation_split` whose row, or group of rows, goes to the other side of the split.
         known_label_format: Number format of the label in the training file or the stored model, or "".
         label_formats: Formats in which ambiguous text labels are read, in the data and in separate validation data.
-        has_varied_rows: Whether the features vary so much that equal rows are copies, and no coincidence.
-        row_ids: Features that only identify rows, so that rows which differ in nothing else are copies.
+        has_varied_rows: Whether the features vary so much that identical rows must be true duplicates, not chance
+            matches.
+        row_ids: Features that only identify rows. They are ignored when duplicates are detected.
     """
 
     missing_labels: tuple[str, ...] = ()

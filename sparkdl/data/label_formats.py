@@ -63,7 +63,7 @@ class FormatEvidence:
         return max(FORMATS, key=self.rows.__getitem__) if self.rows else fallback
 
     def check(self, name: str, chosen: str, is_stored: bool) -> None:
-        """Raise DataError if the labels leave the format of ambiguous ones open. A stored model only reports that."""
+        """Raise DataError if the number format of labels such as "1.000" is ambiguous. With `is_stored`, only warn."""
         is_mixed = len(self.rows) > 1 and min(self.rows.values()) > MAX_ODD_SHARE * self.rows.total()
         if self.ambiguous and (is_mixed or (not chosen and self.has_hundreds and "." in self.ambiguous)):
             message = (

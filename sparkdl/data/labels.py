@@ -32,7 +32,7 @@ INITIALS = {*"ynmft"}  # of yes and no, male and female, or true and false
 def _fold_spellings(labels: Iterable[str], deciding: int | None = None) -> list[str]:
     """Return a key for each label that ignores outer spaces, a final period and, unless most are codes, the case.
 
-    Only the first `deciding` labels count, and each of them once in all its spellings.
+    Only the first `deciding` labels decide whether most are codes, and spellings of one label count once.
     """
     texts = [re.sub(r"(?<=\w)\.$", "", normalize_string(label)) for label in labels]
     folded = {text.casefold() for text in texts[:deciding]}
@@ -193,7 +193,7 @@ class LabelMap:
         return LabelMap((*self.classes, *(self.type(label) for label in new)))
 
     def _check_new_spellings(self, new: list[Any]) -> None:
-        """Raise DataError if labels, none of which is known, are the classes' indices or differ only in case."""
+        """Raise DataError if a `new` label is the index of a known class, or differs from its name only in case."""
         known = {str(label).strip().casefold(): label for label in self.classes}
         if not any(map(str.isdigit, known)):
             known |= {str(index): label for index, label in enumerate(self.classes)}

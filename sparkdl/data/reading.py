@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class ReadingOptions(NamedTuple):
-    """The values that a `DataSpec` carries to the readers and encoders. A model stores them.
+    """The options for parsing, encoding and splitting rows. A `DataSpec` carries them, and a model stores them.
 
     New models get the defaults. `storage.upgrade` supplies a field's value for the models that were stored without it.
 
@@ -42,7 +42,7 @@ class ReadingOptions(NamedTuple):
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
         reviews_guesses: Whether columns that resemble token ids, prices or tags are checked before they are read so.
-        groups_copies: Whether equal rows of a table that are no coincidence stay on one side of the split.
+        groups_copies: Whether true duplicates in a table stay on one side of the validation split.
         applies_decoder: Whether `predict` applies the decoder of a custom task, as `transform` does.
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
         cleans_tables: Whether rows of units and totals are skipped, and codes and thousands in files are recognized.

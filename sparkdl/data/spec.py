@@ -675,7 +675,7 @@ def decode_like_torchvision(spec: DataSpec) -> DataSpec:
 
 
 def imply_pixel_scale(spec: DataSpec) -> DataSpec:
-    """Return the spec for bytes. A mean and a std from 0 to 1 describe pixels from 0 to 1, so they imply the scale."""
+    """Return the spec for uint8 images: with `scale` 1/255 if it is omitted and `mean` and `std` are within [0, 1]."""
     values = (*(spec.mean or ()), *(spec.std or ()))
     is_implied = is_omitted(spec.scale) and values and all(0 <= value <= 1 for value in values)
     return replace(spec, scale=1 / 255) if is_implied else spec

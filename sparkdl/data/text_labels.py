@@ -49,7 +49,7 @@ def find_missing_labels(labels: Collection[str], spec: DataSpec, classes: Collec
 
 
 def is_na_missing(labels: Collection[str], has_missing_features: bool) -> bool:
-    """Return whether the label "NA" is evidently R's missing value, and no abbreviation such as North America."""
+    """Return whether the label "NA" is R's missing value, and not an abbreviation such as North America."""
     others = {*labels} - {"NA"}
     if any(_CODE.fullmatch(label) or _REGION.search(label) for label in others):
         return False

@@ -1,4 +1,4 @@
-"""`attach_events`, which runs the join where the rows are."""
+"""`attach_events`, which joins events to rows locally or on Spark, depending on the type of its input."""
 
 from __future__ import annotations
 

@@ -92,7 +92,10 @@ def _shrink(values: pa.Array) -> pa.Array:
 
 
 def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Array, Any]:
-    """Return the microseconds in UTC, the timestamps, and by how many microseconds each true time may be later."""
+    """Parse a time column. Return its microseconds in UTC, its timestamps, and its uncertainty in microseconds.
+
+    The uncertainty is how much later the true time may be, such as almost a day for a date.
+    """
     if getattr(values.type, "tz", None):
         return values.cast(pa.int64()), values, 0
     if not is_text(values.type):

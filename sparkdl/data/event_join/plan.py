@@ -33,7 +33,7 @@ Types = Mapping[str, pa.DataType]
 
 @dataclass(frozen=True, kw_only=True)
 class EventJoin:
-    """Which events each row gets. `sparkdl.attach_events` describes the fields."""
+    """The options of a point-in-time join of events to rows. See `sparkdl.attach_events` for the fields."""
 
     key: Sequence[str]
     time: str
@@ -65,7 +65,7 @@ class EventJoin:
         return self.delay / timedelta(days=1) if isinstance(self.delay, timedelta) else self.delay
 
     def select_fields(self, events: Types) -> list[str]:
-        """List the columns that follow the time and the age in each event. They also order simultaneous events."""
+        """List the event columns to attach besides the time and the age. They also break ties between equal times."""
         names = [name for name in events if name not in self.event_key] if self.fields is None else self.fields
         nested = [name for name in names if pa.types.is_nested(events[name])]
         if nested and self.fields is not None:

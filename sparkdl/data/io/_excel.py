@@ -40,7 +40,7 @@ MAX_UNCALCULATED = 0.2  # share of a column's cells that may count as missing
 
 
 class CellTypes(NamedTuple):
-    """What a sheet knows about its columns and CSV cannot say.
+    """Facts about a spreadsheet's columns that its conversion to CSV would lose.
 
     Attributes:
         text: Positions of the columns that have only text cells.
@@ -126,7 +126,7 @@ def _require_distinct_sheets(heads: Mapping[str, list[list[Any]]], name: str) ->
 
 
 def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str) -> frozenset[int]:
-    """Empty the cells of formulas that were never calculated, in place. Return the columns that have many."""
+    """Empty the cells of uncalculated formulas, in place. Return the positions of the columns with many such cells."""
     if not references:
         return frozenset()
     counts = Counter[int]()

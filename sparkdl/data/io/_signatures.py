@@ -56,7 +56,7 @@ def recognize_format(head: bytes, name: str) -> str | None:
 
 
 def is_binary(head: bytes) -> bool:
-    """Return whether a file's first bytes have a null byte in the first line, or a null byte and invalid UTF-8."""
+    """Return whether a file is binary: it has a null byte in its first line, or a null byte and invalid UTF-8."""
     text = head[:HEAD_BYTES].decode(errors="replace")[:-1]  # the last character may be incomplete
     return "\0" in (text if "\ufffd" in text else text.partition("\n")[0]) and not re.match(UNMARKED_WIDE_TEXT, head)
 

@@ -23,7 +23,7 @@ MIN_TERMS = 5  # of sums without a name. Fewer may add up by chance.
 
 
 def split_off_totals(batches: Iterable[pa.RecordBatch], totals: list[str], at_start: bool) -> Iterator[pa.RecordBatch]:
-    """Yield the batches that end a file, without the rows that sum others. Append their `join_cells` to `totals`."""
+    """Yield a file's last batches without their rows of totals. Append the `join_cells` of those rows to `totals`."""
     tail: list[pa.RecordBatch] = []
     for batch in filter(len, batches):
         tail.append(batch)
@@ -76,7 +76,10 @@ def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
 
 
 def _ends_with_totals(rows: pa.Table, is_whole_file: bool) -> bool:
-    """Return whether the last row has a name such as "Total" and a sum or a gap, or else nothing but sums and gaps."""
+    """Return whether the last row of a table is a row of totals.
+
+    It is one if it has a name such as "Total" and a column sum or an empty cell, or only column sums and empty cells.
+    """
     filled = [column for column in rows.columns if column[-1].is_valid]
     has_gap = len(rows) > 2 and any(c.null_count == 1 and not c[-1].is_valid for c in rows.columns)
     names = [column for column in filled if NAME.fullmatch(column[-1].as_py())]

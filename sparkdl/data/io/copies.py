@@ -158,7 +158,7 @@ class CopyTarget:
 
 
 def build_loss_error(loss: str) -> ConfigError:
-    """Build the error for scoring in place that would not keep `loss`, such as "its title rows"."""
+    """Build the error for predictions that would overwrite their input and lose `loss`, such as "its title rows"."""
     return ConfigError(f"The predictions would replace the input, and lose {loss}. Choose another output path.")
 
 

@@ -185,7 +185,7 @@ def _make_unique_column_names(
 
 
 def _skip_unquoted_lines(block: bytes, quote: bytes) -> bytes:
-    """Drop the lines without a quote, which need no validation, unless the other lines are frequent."""
+    """Drop a CSV block's lines without a quote, which need no validation. If quotes are frequent, keep all lines."""
     lines, end = list[bytes](), 0
     while (at := block.find(quote, end)) >= 0:
         if len(lines) > (end + len(block) // 10) // MIN_QUOTE_DISTANCE:

@@ -50,8 +50,8 @@ class TextFileLayout:
         word_sep: The field separator of a file with one word per line and blank lines between its sentences.
         sentence_column: The sentence ID column of a table with one word per row.
         header: The fields of the header, if they differ from `names`.
-        has_byte_order_mark: Whether the file starts with the mark of UTF-8.
-        has_crlf: Whether its first row ends as on Windows.
+        has_byte_order_mark: Whether the file starts with the UTF-8 byte-order mark.
+        has_crlf: Whether the first row ends with CRLF.
         totals: The joined cells of its rows of totals and their footnotes, which are skipped.
     """
 
@@ -151,7 +151,7 @@ def build_encoding_error(where: str, encoding: str | None) -> DataError:
 
 
 def decode_document(data: bytes, name: str, encoding: str | None, fallback: str | None = None) -> str:
-    """Decode a whole file. Raise DataError if it is not in the encoding of its mark, `encoding` or else UTF-8.
+    """Decode a whole file by its byte-order mark, `encoding` or else as UTF-8. Raise DataError if that fails.
 
     `fallback` is the encoding of a model's training files, which applies to a file that is not UTF-8.
     """

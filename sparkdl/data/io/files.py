@@ -532,7 +532,7 @@ def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, o
 
 
 def _has_text(file: DataFile, text: str) -> bool:
-    """Return whether a file contains a text. Its start counts as a line break."""
+    """Return whether a file contains `text`. The file is searched as if it began with a line break."""
     with file.open_text() as split:
         pairs = pairwise(chain([b"\n"], split.chunks))
         return any(text.encode() in previous[-len(text.encode()) :] + chunk for previous, chunk in pairs)

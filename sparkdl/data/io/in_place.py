@@ -1,4 +1,4 @@
-"""The parts of a text file that its rows do not hold, which scoring in place must keep or refuse to lose."""
+"""Checks that scoring in place keeps the content of a text file outside its rows, such as its title and dialect."""
 
 from __future__ import annotations
 

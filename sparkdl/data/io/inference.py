@@ -131,7 +131,8 @@ class TypeInference:
         label: Name of the label column.
         missing: Missing-value markers in addition to the built-in ones.
         normalizes_label: Whether string labels are trimmed and normalized, as suits class names.
-        doubts_dots: Whether a column with `THOUSANDS_SIGNS` needs more evidence to be read with decimal points.
+        doubts_dots: Whether values such as "1.250" need further evidence to be read as decimals, in a column with
+            `THOUSANDS_SIGNS`.
     """
 
     options: ReaderOptions

@@ -33,7 +33,7 @@ def list_index_levels(schema: pa.Schema, count_rows: Callable[[], int]) -> dict[
 
 
 def is_row_number(level: dict[str, Any] | None) -> bool:
-    """Return whether an index level is the default one, which says nothing about the rows."""
+    """Return whether a pandas index level is the default, unnamed RangeIndex."""
     return level is not None and (level["name"], level["start"], level["step"]) == (None, 0, 1)
 
 

@@ -75,7 +75,7 @@ class Masks(Positions):
         return pa.array(masks[is_labeled]), np.repeat(np.arange(len(masks), dtype=np.int32), is_labeled.sum(axis=1))
 
     def drop_marks(self, spec: DataSpec, counts: dict[Any, int]) -> DataSpec:
-        """Make 255 or a negative value unlabeled if it stands apart from the class numbers."""
+        """Treat 255 or a negative mask value as unlabeled if it is not adjacent to the class indices."""
         marks = [label for label in counts if label == VOID or label < 0]
         others = counts.keys() - marks
         is_apart = len(others) > 1 and max(others) < min(VOID - 1, 2 * len(others) + MAX_ABSENT_CLASSES)

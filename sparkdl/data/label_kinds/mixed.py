@@ -1,4 +1,4 @@
-"""The label kind of several columns, each of which holds classes or numbers, and may be null."""
+"""The label kind of a multitask model: several label columns, each with classes or numbers, which may be null."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Mixed(LabelKind):
 
 
 def merge_classes(known: tuple[Label, ...], found: tuple[Label, ...]) -> tuple[Label, ...]:
-    """Return the known classes, followed by those in `found` that are more than another spelling of one."""
+    """Return the `known` classes, followed by the new ones in `found`. Letter case and type are ignored."""
     classes: dict[str, Label] = {}
     for label in (*known, *found):
         classes.setdefault(fold_class(label), label)

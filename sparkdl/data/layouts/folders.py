@@ -100,7 +100,7 @@ def describe_folder(path: str, spark: Any = None, *, label: object = None) -> Fo
 
 
 def _doubt_classes(match: Match) -> str:
-    """Describe the signs that class folders hold masks or finer classes, or return ""."""
+    """Describe any evidence that a dataset's class folders hold masks or subclasses. Return "" if there is none."""
     photos = {posixpath.splitext(path)[0] for path in match.labels if is_jpeg(path)}
     twins = [path for path in match.labels if not is_jpeg(path) and posixpath.splitext(path)[0] in photos]
     if mask := min(twins) if 4 * len(twins) >= len(photos) > 0 else find_mask_among_classes(match):

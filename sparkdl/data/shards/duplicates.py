@@ -58,8 +58,9 @@ class DuplicateRowTrainValidSplitter:
     """Divides identical rows between the training and validation sets in the ratio given by `valid_fraction`.
 
     Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
-    moves some of the copies to the other set. The outcome does not depend on the order of the rows. Up to MAX_COPIES
-    equal rows of varied data are no coincidence, and stay together, because they would leak their label.
+    moves some of the copies to the other set. The outcome does not depend on the order of the rows. If the features
+    vary too much for chance matches, up to MAX_COPIES identical rows stay together, because splitting them would leak
+    their label.
 
     Only here are all copies of a row together and numbered, so the training rows are also sampled here.
 
@@ -103,7 +104,7 @@ class DuplicateRowTrainValidSplitter:
             yield valid, rows.filter(pa.array(stays))
 
     def _find_copies(self, rows: pa.RecordBatch, h: Array, earlier: Array) -> Array | bool:
-        """Return a mask (N,) of the duplicates that are taken for copies, and collect the evidence that checks this."""
+        """Return a mask (N,) of the true duplicates, which must not be split. Record a sample to verify that later."""
         if not self._packing._corrections.has_varied_rows:
             return False
         is_copy: Array = (earlier > 0) & (earlier < MAX_COPIES)

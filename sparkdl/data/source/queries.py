@@ -1,4 +1,4 @@
-"""What can be asked of any `Source`, in terms of its samples and its tally."""
+"""Queries about the columns of any `Source`, built on its `sample_rows` and `tally`."""
 
 from __future__ import annotations
 

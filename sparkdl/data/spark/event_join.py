@@ -81,7 +81,11 @@ def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame) -> DataFr
 
 
 def _build_blocks(events: DataFrame, keys: Sequence[str], fields: Sequence[str], size: int) -> DataFrame:
-    """Return each block's key, its number, its first time, and as "near" its events after those of its predecessor."""
+    """Group each key's events, sorted by time, into blocks of `size`.
+
+    Each result row has the key, the block's number and its first time. Its column "near" lists the events of the
+    previous block and of this one.
+    """
     by_key = Window.partitionBy(*keys)
     for name in (*keys, "known"):
         events = events.where(F.col(name).isNotNull())
@@ -95,7 +99,7 @@ def _build_blocks(events: DataFrame, keys: Sequence[str], fields: Sequence[str],
 
 
 def _match(df: DataFrame, names: Sequence[str], reads_all: bool = False) -> tuple[DataFrame, dict[str, pa.DataType]]:
-    """Return `df` with the columns spelled as in `names`, and the types of those or of all its columns."""
+    """Rename `df`'s columns to their spelling in `names`. Return it and their Arrow types, or all with `reads_all`."""
     df = match_columns(df, names)
     names = [*names, *(name for name in df.columns if reads_all and name not in names)]
     require_columns_exactly_once(names, df.columns)
@@ -107,7 +111,10 @@ def _read_numbers(values: Column, clock: str) -> Column:
 
 
 def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Column, Column]:
-    """Return the microseconds in UTC, the timestamps, and by how many microseconds each true time may be later."""
+    """Build Spark columns with a time's microseconds in UTC, its timestamp, and its uncertainty in microseconds.
+
+    The uncertainty is how much later the true time may be, such as almost a day for a date.
+    """
 
     def count_micros(local: Column) -> Column:
         # Spark's functions on timestamps would apply the session's time zone.

@@ -33,7 +33,9 @@ KEY_SHIFTS = (FIRST_SHIFT, SECOND_SHIFT, THIRD_SHIFT)
 
 
 class CellSums(NamedTuple):
-    """For each of M cells, the sum of its rows' weights and of their C weighted targets.
+    """Sums for target statistics: for each of M cells, the total weight and the C weighted targets of its rows.
+
+    A cell is an integer key that packs a group of columns, the indices of their values, and a cross-validation fold.
 
     Indices count from the most frequent value, and a cell's rank is the product of its indices. If a group has too many
     cells, those of the highest ranks are dropped. Ranks depend on no count, so a cell that remains has all of its rows.
@@ -98,20 +100,23 @@ class CellSums(NamedTuple):
         return self.select(self._sum_over_folds(self.row_counts) >= min_rows)
 
     def pool_folds(self, min_rows: int) -> CellSums:
-        """Move each value's cells of under `min_rows` rows to fold 0. If their sum has too few, move all its cells."""
+        """Merge each value's cells with fewer than `min_rows` rows into fold 0, so that no cell reveals single rows.
+
+        If the merged cell still has too few rows, all of the value's cells are merged.
+        """
         is_pooled = (self.row_counts < min_rows) | (self.cells & FOLD_MASK == 0)
         pooled = self._sum_over_folds(self.row_counts * is_pooled)
         is_pooled |= (pooled > 0) & (pooled < min_rows)
         return self._replace(cells=np.where(is_pooled, self.cells & ~FOLD_MASK, self.cells)).add()
 
     def unpool(self, other: CellSums, min_rows: int) -> CellSums:
-        """Take the missing cells of `other` that have under `min_rows` rows out of fold 0. No value's total changes."""
+        """Undo `pool_folds` for the cells that `other` has: move their sums out of fold 0. No value's total changes."""
         is_pooled = np.isin(other.cells & ~FOLD_MASK, self.cells) & ~np.isin(other.cells, self.cells)
         moved = other.select(is_pooled & (other.row_counts < min_rows))
         return self.add(moved, CellSums(moved.cells & ~FOLD_MASK, -moved.sums, rows=-moved.row_counts))
 
     def _sum_over_folds(self, terms: Array) -> Array:
-        """Return for each cell the sum of the terms (M,) of its value's cells."""
+        """Sum the per-cell `terms` (M,) over the folds of each value, and return that total for each cell."""
         starts = find_runs(self.cells >> FOLD_BITS)
         return np.repeat(np.add.reduceat(terms, starts), np.diff(starts, append=len(terms)))
 

@@ -1,4 +1,4 @@
-"""Evidence of whether equal rows are copies, which would leak their label across the split, or equal by chance."""
+"""Statistics that tell true duplicates, which would leak labels across the validation split, from chance matches."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MAX_CHANCE_COPIES = 0.01  # per row
 
 @dataclass
 class CopyEvidence:
-    """What all rows, in any order, show about their duplicates.
+    """Mergeable statistics about the duplicate rows of a dataset. They do not depend on the order of the rows.
 
     Attributes:
         grouped: Number of duplicates that were kept on the side of their first occurrence.
@@ -63,7 +63,10 @@ class CopyEvidence:
         return {"grouped": self.grouped, "sample": self.sample.to_json()}
 
     def correct_split(self, packing: RowStorageSpec, rows: int, table: TableStats | None) -> Corrections | None:
-        """Return new corrections if the rows have ids that hide their copies, or too few levels for copies."""
+        """Return corrected rules for the validation split, or None if its treatment of duplicates was right.
+
+        It was wrong if ID columns hide duplicates, or if the features have so few values that rows match by chance.
+        """
         used, sample = packing._corrections, self.sample.feature_matrix
         if len(sample) < 2 or used.row_ids or not used.has_varied_rows:
             return None
@@ -86,6 +89,6 @@ class CopyEvidence:
 
 
 def _list_columns(packing: RowStorageSpec) -> list[str]:
-    """Return the names of the sample's columns, which the slices of a single array lack."""
+    """Return the names of the sampled feature columns. A single array feature has none."""
     features = packing.features
     return [*features.columns] if features.kind == "scalars" else [c.name for c in features.table if not c.origin]

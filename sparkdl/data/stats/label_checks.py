@@ -19,7 +19,7 @@ MAX_FIRST_NUMBER = 3  # the first classes may be absent too
 
 
 def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> None:
-    """Raise DataError for labels that are no classes, or that may be amounts or tags and have no declared task."""
+    """Raise DataError if the labels cannot be classes, or may be regression targets or tags and no task is declared."""
     if spec.label in spec.text:
         return
     labels = sorted(rows_per_label)

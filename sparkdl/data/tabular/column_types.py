@@ -49,7 +49,7 @@ KINDS: dict[str, type[Kind]] = {
 
 
 def pins_default_count(kind: Kind) -> bool:
-    """Return whether the user has set a kind's `min_count` to its default value, which a stored form must record."""
+    """Return whether the user has explicitly set a column kind's `min_count` to its default value."""
     return isinstance(kind, Category) and apply_default(kind.min_count, 0) == type(kind).min_count
 
 

@@ -155,8 +155,9 @@ def _compute_share(counts: pa.Table, is_chosen: pa.ChunkedArray) -> float:
 def select_identifying_bytes(columns: Sequence[TableColumn], records: Array, ids: Sequence[str] = ()) -> Array:
     """Return the bytes (N, B) of structured records (N,) from which row hashes are computed, without the `ids`.
 
-    Companions are left out, so that they do not move rows between training and validation. A number that is missing
-    takes the code of its companion instead, which tells the markers apart.
+    Companion columns, which hold a second encoding of another column, are left out, so that they do not move rows
+    between training and validation. A missing number is replaced by its companion's code, so that different
+    missing-value markers hash differently.
     """
     parts = list[Array]()
     for i, column in enumerate(columns):

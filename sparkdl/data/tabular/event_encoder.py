@@ -34,7 +34,7 @@ class EventFields(Protocol):
 
 
 class Scaling(NamedTuple):
-    """Standardizes `asinh((x - center) / width)`, and clips the result. `has_gaps` adds a flag for missing values."""
+    """Standardizes `asinh((x - center) / width)`, and clips it. `has_gaps` adds a missing-value indicator."""
 
     center: float = 0.0
     width: float = 1.0
@@ -46,7 +46,7 @@ class Scaling(NamedTuple):
 
     @classmethod
     def fit(cls, sample: Array, min_count: int) -> Scaling:
-        """Choose the center and the width with which the values (M,) correlate best with their ranks."""
+        """Fit a scaling to a sample (M,): choose the center and width whose outputs correlate best with the ranks."""
         x = np.sort(sample[~np.isnan(sample)])
         has_gaps = len(x) < len(sample)
         if len(x) < min_count or x[0] == x[-1]:
@@ -63,7 +63,7 @@ class Scaling(NamedTuple):
         return max(candidates)[1]
 
     def apply(self, x: Array) -> list[Array]:
-        """Return the scaled values (M,) with 0 for missing ones, and their flags if there are any."""
+        """Return the scaled values (M,), with 0 for missing ones. With `has_gaps`, also return their indicator (M,)."""
         with np.errstate(over="ignore"):
             z = ((np.arcsinh((x - self.center) / self.width) - self.mean) / self.std).clip(self.low, self.high)
         is_missing = np.isnan(x)
@@ -75,10 +75,10 @@ class Scaling(NamedTuple):
 class EventsFeatureEncoder(Feature):
     """Encodes each history as the bytes of a float32 matrix, whose rows are [distances, numbers, category indices].
 
-    A distance says how far an event is from its row: by its age, or in a matched field.
+    A distance is an event's age, or its difference from the predicted row in a matched field.
 
     Attributes:
-        scalings: Those of all stored values besides the category codes.
+        scalings: The scaling of each stored value other than the category codes.
         units: The typical size of each distance.
         vocabularies: The frequent codes of each category field. Their indices share one embedding table.
         mean_length: The mean number of events per training row, rounded.

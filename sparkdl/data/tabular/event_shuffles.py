@@ -1,4 +1,4 @@
-"""The part of a shuffled column that encoded histories hold: their comparisons with the row's own value."""
+"""Permutation importance for a column that is matched with an event field, whose effect is also in the histories."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sparkdl.data.tabular.kinds.events import Events
 
 
 def shuffle_matches(preprocess: Any, x: Array, column: str, rng: np.random.Generator) -> None:
-    """Shuffle the comparisons with `column` among all events of the encoded rows x (N, width), in place."""
+    """Shuffle the event inputs that compare with `column` across all events of encoded rows x (N, width), in place."""
     for encoder, at in preprocess.iter_slices() if list_event_encoders(preprocess) else ():
         if not isinstance(encoder, EventsFeatureEncoder):
             continue

@@ -20,7 +20,7 @@ POSITION = "__position"  # a field that follows each event through the sorting a
 
 
 class KeptEvents(NamedTuple):
-    """The fields (M,) of the events, oldest first within a row, their rows (M,), and their ages (M,) or NaN."""
+    """The M events that a model reads, oldest first in each row: their fields, row indices, and ages or NaN."""
 
     fields: dict[str, pa.Array]
     row: Array
@@ -43,7 +43,7 @@ def select_events(kind: Events, name: str, rows: pa.RecordBatch, missing: Marker
 def store_events(
     kind: Events, name: str, fields: Mapping[str, pa.Array], starts: Array, rows: pa.RecordBatch, missing: Markers
 ) -> Array:
-    """Return the stored histories (N,) that `rows` would have with other events, split at `starts` (N + 1,)."""
+    """Serialize the histories (N,) of `rows` with substitute events, given as flat `fields` and offsets (N + 1,)."""
     fields = fields or {POSITION: pa.nulls(starts[-1])}  # a struct without fields has no length
     lists = pa.LargeListArray.from_arrays(starts, pa.StructArray.from_arrays(list(fields.values()), list(fields)))
     others = [decode_arrow_encodings(rows.column(each)) for each in kind.row_columns]

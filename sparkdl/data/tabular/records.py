@@ -69,7 +69,7 @@ def columns_to_structured_array(
 
 
 def is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
-    """Return whether unreadable values are missing. A column of numbers lacks a needed unit in all its rows."""
+    """Return whether a column's unparsable values are read as missing, instead of making their rows invalid."""
     if is_text(dtype):
         return column.is_lenient or ANY_WORD in getattr(column.kind, "markers", ())
     return column.is_lenient and not getattr(column.kind, "needs_unit", False)
@@ -78,7 +78,7 @@ def is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
 def read_leniently(
     column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector
 ) -> Any:
-    """Read the values that a kind rejects as missing, with a warning, or as invalid if they fill most rows."""
+    """Parse a column, and read unparsable values as missing with a warning. If most are, their rows are invalid."""
     problems = InvalidRowCollector(len(values))
     stored = column.kind.read(column, values, missing, problems)
     if problems.bad.sum() > max(MAX_ODD_VALUES, len(values) / 2):

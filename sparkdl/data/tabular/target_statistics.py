@@ -77,12 +77,12 @@ class Targets(NamedTuple):
 
 
 class _Table(NamedTuple):
-    """The inputs that a row can find.
+    """A lookup table of precomputed target statistics. A cell is one value, or combination of values, in one fold.
 
     Attributes:
-        cells: Finds a cell of fold 0 among the K that have rows.
-        runs: For no cell and for each of them (1 + K,), its first position in `values`, above a bit for each fold in
-            which the cell has rows.
+        cells: Index from the key of a fold-0 cell to its position among the K values that have rows.
+        runs: One entry (1 + K,) for unknown values and for each known one. The high bits are its first position in
+            `values`, and the low bits flag the folds in which it has rows.
         values: Zeros, and for each cell the inputs from all folds, followed by those without each fold that has rows.
             The latter also leave out fold 0.
     """
@@ -203,12 +203,12 @@ class TargetStatistics:
         return empty.add(*(empty.add(*own) for own in parts.values()))
 
     def with_totals(self, totals: cell_sums.CellSums) -> TargetStatistics:
-        """Return these statistics with other sums, rounded and without the rare values, as in a saved model."""
+        """Return a copy with the label sums `totals`, in float32 and without rare values, as a saved model has them."""
         totals = totals.drop_rare(self.min_rows) if self.min_rows > 1 else totals
         return replace(self, totals=totals._replace(sums=totals.sums.astype(np.float32)))
 
     def unite(self, totals: cell_sums.CellSums) -> TargetStatistics:
-        """Merge the sums of a fit's rows, which these statistics may or may not contain already."""
+        """Return a copy that includes the label sums `totals` of a new fit, without counting shared rows twice."""
         united = self.totals.pool_folds(self.min_rows).unite(totals)
         return self.with_totals(united.unpool(totals, self.min_rows))
 

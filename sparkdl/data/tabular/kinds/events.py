@@ -187,7 +187,7 @@ class Events(VariableLengthKind):
 
 
 def holds_events(arrow_type: pa.DataType) -> bool:
-    """Return whether a column holds lists of structs that are no chat messages."""
+    """Return whether an Arrow type is a list of structs other than chat messages."""
     if not (is_list(arrow_type) and pa.types.is_struct(arrow_type.value_type)):
         return False
     names = {each.name for each in arrow_type.value_type if not is_number(each.type)}
@@ -222,7 +222,7 @@ def read_numbers(name: str, values: pa.Array, missing: Markers, problems: Invali
 
 
 def read_codes(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-    """Hash categories to float64 codes (M,). An integer has the code of its spelling."""
+    """Hash an event field's categories to float64 codes (M,). An integer and its string, 7 and "7", hash alike."""
     kind = Category()
     column = kind.resolve_column(name, values.type)
     if column.source == "nothing":
@@ -251,7 +251,7 @@ def _mixes_zones(*columns: pa.Array | None) -> bool:
 
 
 def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
-    """Order the events `kept` by row and falling age. Those without an age come first, and ties keep their order."""
+    """Sort the event indices `kept` by row, then oldest first. Events without an age come first. The sort is stable."""
     row = row[kept]
     times = np.nan_to_num(-ages[kept], nan=-np.inf)
     is_sorted = ((times[1:] >= times[:-1]) | (row[1:] != row[:-1])).all()
@@ -259,7 +259,7 @@ def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
 
 
 def _mark_latest(codes: Array, row: Array) -> Array:
-    """Mark the events (M,) whose value does not recur in their history. Sums of the marks count distinct values."""
+    """Return a mask (M,) of the last event with each value in each history. Its sum counts the distinct values."""
     keys = row << CODE_BITS | np.nan_to_num(codes).astype(np.int64)
     is_latest: Array = np.zeros(len(row), bool)
     is_latest[::-1][np.unique(keys[::-1], return_index=True)[1]] = True

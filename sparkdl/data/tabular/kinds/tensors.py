@@ -225,7 +225,7 @@ class RawString(VariableLengthKind):
 
 
 class RawStringFeatureEncoder(PaddedTensorFeatureEncoder):
-    """Puts each string into one cell."""
+    """Passes each string to the network unchanged, as one element of an object array."""
 
     def encode(self, stored: Array) -> Array:
         return np.array([cell.decode() for cell in stored], object)[:, None]
