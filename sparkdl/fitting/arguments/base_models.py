@@ -1,4 +1,4 @@
-"""What a fit takes from the model in `weights`: its input columns, its PyTorch module, and its base model's name."""
+"""Taking the input columns, the PyTorch module and the base model's name from the model in `fit(weights=...)`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretra
 
 
 def bind_weights(source: Source, weights: Any, label: Any, features: Any) -> tuple[Source, Any]:
-    """Return the data and the weights, after a model from `from_pretrained` has chosen its columns in the data."""
+    """Return the data and the weights, after binding a `from_pretrained` model's inputs to the data's columns."""
     weights = getattr(weights, "trained", weights)  # a Spark ML model
     if not isinstance(weights, TrainedModel) or OPEN not in weights.data.detected:
         return source, weights

@@ -75,7 +75,7 @@ def merge_learning_rate(optimizer: Any, lr: float | None) -> Any:
 
 
 def keep_recipe(training: Training, optimizer: Any, weights: Any) -> Training:
-    """Return `training` with the recipe turned on, if only `weights` or optimizer options such as `lr` are given."""
+    """Enable `training.recipe` if it is omitted, and the user passes only `weights` or optimizer keys such as `lr`."""
     sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
     fine_tunes = optimizer is None and weights is not None
     return replace(training, recipe=True) if (sets_keys or fine_tunes) and training.recipe is None else training

@@ -17,7 +17,7 @@ class Inference(NamedTuple):
     Attributes:
         detects_text: Whether a new model finds text and sparse vectors.
         infers_kinds: Whether a new model finds identifiers, and numbers and times that are written as strings.
-        marks_ambiguous: Whether such a guess keeps both readings of the column.
+        marks_ambiguous: Whether an ambiguous column is encoded both ways, such as a category and a number.
         chooses_holdout: Whether the columns and the number of rows may change the size of the validation split.
         has_monitored_metric: Whether anything needs validation rows.
         adds_statistics: Whether a new model gets target statistics where they help.
@@ -36,7 +36,7 @@ class Inference(NamedTuple):
 
 
 def limit_inference(supported: Inference, given: DataSpec) -> Inference:
-    """Keep the validation split that the user has chosen."""
+    """Return the `supported` inferences, without a choice of the validation split if the user has configured it."""
     return supported._replace(chooses_holdout=is_omitted(given.valid_fraction) and given.valid_time is None)
 
 

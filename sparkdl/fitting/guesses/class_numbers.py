@@ -1,4 +1,4 @@
-"""Deciding whether a label with many integer values numbers classes or holds amounts."""
+"""Deciding whether a label with many integer values holds class indices or regression targets."""
 
 from __future__ import annotations
 

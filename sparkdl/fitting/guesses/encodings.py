@@ -78,7 +78,7 @@ def declares_array(spec: DataSpec) -> bool:
 
 
 def list_open_fields(spec: DataSpec, fields: Sequence[pa.Field]) -> list[pa.Field] | None:
-    """List the features whose kind may be guessed, or return None if the features must stay one array."""
+    """List the features whose column kind may be inferred, or return None if the features must stay one array."""
     fields = [field for field in fields if field.name not in (*spec.columns, *spec.text)]
     return None if declares_array(spec) or (spec.standardize and not _are_all_numbers(spec, fields)) else fields
 
@@ -226,7 +226,7 @@ def _holds_whole_numbers(sample: pa.Array) -> bool:
 
 
 def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
-    """Return the declared sparse vectors in which every entry is compressed like a count of words."""
+    """Return the declared sparse vector columns whose entries are all log-scaled, like word counts."""
     kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, SparseVector)}
     return {name: kind for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers}
 

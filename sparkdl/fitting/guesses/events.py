@@ -71,7 +71,11 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
 
 
 def _limit_to_row_time(name: str, kind: Events, spec: DataSpec, now: pa.Array, times: pa.Array, row: Array) -> Events:
-    """Read the events at the time `now` (N,) of `spec.valid_time`, which a prediction has only if it is a feature."""
+    """Return the events kind with `spec.valid_time` as its `time`, so that later events are dropped.
+
+    That requires `valid_time` to be a feature. If it is not, raise ConfigError if any event is at or after its row's
+    time in `now` (N,).
+    """
     column = spec.valid_time or ""
     if _classify(column, now) != "times":
         return kind
@@ -119,7 +123,7 @@ def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row
 
 
 def _classify(name: str, values: pa.Array) -> str:
-    """Return the argument of `Events` that should list a field, or "" if none can."""
+    """Infer an event field's type: "times", "categories" or "numbers", as in `Events`, or "" if it is unsupported."""
     dtype = values.type
     if pa.types.is_timestamp(dtype) or pa.types.is_date(dtype):
         return "times"

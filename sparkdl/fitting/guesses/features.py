@@ -123,7 +123,7 @@ def select_features(
 
 
 def _is_lost(column: ColumnProfile, given: Selection) -> bool:
-    """Return whether leaving out a column without a kind loses information. Plain bytes have no other reading."""
+    """Return whether dropping a column of an unsupported type would lose usable information. Raw bytes do not count."""
     is_expected = given.reads_table and given.reads_contents and not given.stored_features
     return is_expected and column.filled_rows >= MIN_LOST_ROWS and not is_binary_type(column.type)
 
@@ -137,7 +137,7 @@ def _resolve_files(
 ) -> tuple[list[ColumnProfile], dict[str, str], list[str]]:
     """Decide which path columns are read as images. Return the profiles, the reasons for skipping, and warnings.
 
-    Beside other features, image ids that repeat stay categories, such as the film of a rating.
+    Beside other features, image ids that repeat stay categories, such as the film's poster in a table of ratings.
     """
     forms = "image paths", "image ids", "file names"
     paths, ids, names = ([c.name for c in columns if c.holds == form] for form in forms)

@@ -106,7 +106,7 @@ def collect_distinct(batches: Iterable[Sequence[Any]], enough: int) -> set[Any]:
 def _is_regression(
     dtype: pa.DataType, batches: Iterable[Sequence[Any]], are_classes: Callable[[Callable[[], set[Any]]], bool] | None
 ) -> bool:
-    """Return whether a label is an array, has fractional values, or has many integer values that are no classes."""
+    """Return whether a label is an array, has fractional values, or has many integer values that are not classes."""
     if not is_number(dtype):
         return is_list(dtype) or is_ml_vector_type(dtype)
     finite = ([value for value in batch if value is not None and math.isfinite(value)] for batch in batches)

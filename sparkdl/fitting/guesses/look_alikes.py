@@ -61,7 +61,8 @@ def review_integer_lists(
     """Decide whether ambiguous integer lists are token ids or numeric values, and return the updated column profile.
 
     `read_rows` returns a sample of the list column, followed by the label columns. `is_alone` is true if the column is
-    the only candidate feature. With `may_refuse`, DataError is raised if nothing speaks for either reading.
+    the only candidate feature. With `may_refuse`, DataError is raised if there is no evidence for either
+    interpretation.
     """
     lists = column.lists
     if lists is None or lists.depth > 1 or not lists.is_discrete or is_text(column.type.value_type):

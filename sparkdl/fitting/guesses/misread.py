@@ -1,4 +1,4 @@
-"""Columns of dates or numbers in text that no single format fits. As plain categories, they would lose their order."""
+"""Detecting string columns of dates or numbers in mixed formats, which would lose their order as categories."""
 
 from __future__ import annotations
 
@@ -69,7 +69,8 @@ def reread_strings(
 ) -> Kind | None:
     """Return the kind of strings that are mostly dates or amounts, or None if they are categories.
 
-    `adapts` tells that the network takes any kind, and `reads_twice` that it also takes two readings of a column.
+    `adapts` is true if the network accepts any column kind, and `reads_twice` if it also accepts two encodings of one
+    column.
 
     Raises:
         DataError: If the format is ambiguous, or the network needs a declared kind.
@@ -119,7 +120,7 @@ def _read_times(name: str, texts: pa.Array, value_format: str) -> Array:
 
 
 def _find_number_format(texts: pa.Array) -> str:
-    """Return the format of many different amounts, or "" for codes, levels and other strings."""
+    """Return the decimal format of strings that hold many distinct amounts, or "" for codes and other strings."""
     if len(texts.unique()) <= MAX_CODES or _measure_share(texts, OTHER_CODE) > MAX_CODE_SHARE:
         return ""
     if _measure_share(texts, FORMATTED_NUMBER) < MIN_SHARE or not _measure_share(texts, r"\d[.,]\d|\p{Sc}|%|\d \pL\pL"):

@@ -1,4 +1,4 @@
-"""Reading what the guesses about feature columns need, and calling them. Each read may cost a Spark job."""
+"""Reading the samples from which feature columns are inferred, and running the inference. Each read may be a job."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _rereads(spec: DataSpec, inference: Inference) -> bool:
 
 
 def _sample_columns(source: Source, spec: DataSpec, inference: Inference) -> encodings.ColumnSample:
-    """Read the first values of the features whose kind is open, and check the formats of their strings in all rows."""
+    """Sample the features whose kind is to be inferred, and check the formats of their strings in all rows."""
     fields = source.get_fields(spec.features)
     open_fields = encodings.list_open_fields(spec, fields) or ()
     strings, floats = encodings.list_strings_and_ids(open_fields if inference.infers_kinds else ())

@@ -1,4 +1,4 @@
-"""Detection of the columns that only identify rows. A model cannot learn from them, and they make copies differ."""
+"""Detection of the columns that only identify rows. A model cannot learn from them, and they hide duplicates."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ COUNTED_VALUES = 1000
 
 
 def list_row_ids(columns: Iterable[ColumnProfile], sample: pa.Table, source: Source) -> list[str]:
-    """List the columns of ids or strings that hardly repeat. The sample nominates them, and all rows decide.
+    """List the ID or string columns whose values rarely repeat. Candidates from the sample are checked on all rows.
 
-    A column that has none of the smallest hashes has far fewer distinct values than the others, and so is no id.
+    The check counts only the values with the smallest hashes. A column without any of those has far fewer distinct
+    values than the others, and so is not an ID.
     """
     names = [column.name for column in columns if _may_be_row_id(column, sample[column.name])]
     schema, most = "hash long, position long, rows long", COUNTED_VALUES * len(names)
@@ -46,7 +47,7 @@ def _may_be_row_id(column: ColumnProfile, sample: pa.ChunkedArray) -> bool:
 
 
 def _count_values(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of each column's values with the smallest hashes, which are the same in every partition."""
+    """Yield the row counts of each column's values with the smallest hashes, a sample that all partitions agree on."""
     found: dict[int, tuple[Array, Array]] = {}
     for i, column in (each for batch in batches for each in enumerate(batch.columns)):
         hashes, rows = found.get(i, (np.empty(0, np.int64), np.empty(0, np.int64)))

@@ -30,7 +30,7 @@ class Departure(NamedTuple):
 
 
 def find_constraints(request: FitRequest, start: StartingPoint, strategy: Strategy) -> Constraints:
-    """Find what the request, the checkpoint and the strategy leave to the recipe."""
+    """Derive the constraints on a recipe's defaults from the user's arguments, the checkpoint and the strategy."""
     settings = request.settings
     constraints = limits.find_constraints(
         settings._user_specified_components,

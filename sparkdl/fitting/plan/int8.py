@@ -45,7 +45,7 @@ _cosines = WeakKeyDictionary[Shards, dict[str, list[float]]]()  # a search plans
 
 
 class Int8Choice(NamedTuple):
-    """Why a fit trains in float32, or None if int8 is safe. The fit can reuse the int8 matrices in `quantized`."""
+    """The result of the int8 check: the reason to train in float32 or None, and the `quantized` matrices for reuse."""
 
     objection: SettingSource | None
     quantized: FrozenParameters | None = None

@@ -201,7 +201,7 @@ class StartingPoint:
         return get_task(parse_data_info(self.weights.data, self.weights.path)).with_arrays(self.weights.encoders or {})
 
     def adapt_task(self, task: Task) -> Task:
-        """Return the task that converts rows to examples as the run does."""
+        """Return `task`, adjusted to convert rows to examples in the same way as the resumed run."""
         return task if self.options.learns_full_state else task.with_basic_state()
 
     def match_task_state(self, spec: DataSpec) -> DataSpec:

@@ -226,7 +226,7 @@ def _confirm_int8(plan: FitPlan, dataset: Dataset) -> FitPlan:
 
 
 def _has_plain_checkpoint(module: Any, start: StartingPoint) -> bool:
-    """Return whether the fit resumes a network that was imported without branches and buffer rules."""
+    """Return whether the checkpoint holds the module's `plain_net`: its graph without branches and buffer updates."""
     if start.checkpoint is None or replace(module.graph, branches=()) == module.plain_net:
         return False
     saved = start.saved_network_config

@@ -41,7 +41,7 @@ class Origin(NamedTuple):
         data: The description of its training data.
         resumed_networks: The number of networks of the fit that wrote the checkpoint, or None without a checkpoint.
         scaling: The default scaling that a standalone file of weights was trained with.
-        scores_positive_class: The run option of that name.
+        scores_positive_class: See `RunOptions`.
     """
 
     network_config: Settings | None = None

@@ -29,14 +29,17 @@ SETTLED_RATE = 0.02  # of the peak rate
 
 
 def settle_statistics(model: TrainedModel, fit_spec: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
-    """Re-estimate BatchNorm's running statistics unless the last updates were small. Then return `model` itself."""
+    """Re-estimate BatchNorm's running statistics. Return `model` unchanged if its last learning rate was small."""
     record = model.saved_record
     has_settled = record.get("step", 0) >= SETTLED_STEPS and record["lr"] <= SETTLED_RATE * fit_spec.optimizer.lr
     return model if has_settled else remeasure_statistics(model, shards, backend)
 
 
 def may_measure_statistics(model: TrainedModel, fit_spec: FitSpec) -> bool:
-    """Return whether the statistics may change: not if they may be frozen, or the user expects those of the loop."""
+    """Return whether BatchNorm's running statistics may be re-estimated after training.
+
+    They may not if the network is imported or partly frozen, or if the user has turned off `training.recipe`.
+    """
     is_imported = any(layer.is_imported for layer, _ in iter_layers(model.model.net, model.model.in_shape))
     return not is_imported and fit_spec.training.recipe is not False and not fit_spec.model.layout.constants
 

@@ -1,7 +1,7 @@
 """Validation of a model whose parent or teacher may have trained on the validation rows.
 
-A random split follows from the contents of the rows, so a later fit holds out the same rows again. Of a bagged model,
-the first network has not trained on them, and the others have.
+The parent is the model that a fit fine-tunes. A random split depends only on the contents of the rows, so a later fit
+holds out the same rows again. In a bagged parent, the first network has not trained on them, but the others have.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class Parent(NamedTuple):
-    """The fields of the verdict and the training data of the model that a fit fine-tunes or imitates."""
+    """The verdict, as a dict, and the `DataInfo` of the model that a fit fine-tunes or distills."""
 
     verdict: Mapping[str, Any]
     data: DataInfo
@@ -46,7 +46,7 @@ class Parent(NamedTuple):
 
 
 def find_parent(weights: SavedWeights | None) -> Parent | None:
-    """Return the parent that a fit starts from, or None unless it has trained on its own validation rows."""
+    """Describe the model to fine-tune if it has trained on its own validation rows. Otherwise return None."""
     if weights is None or not weights.verdict or not _has_used_all_rows(weights.verdict):
         return None
     return Parent(weights.verdict, parse_data_info(weights.data, weights.path))
@@ -67,7 +67,7 @@ def isolate_first_network(model: TrainedModel) -> TrainedModel:
 
 
 def declare_seen(model: TrainedModel) -> TrainedModel:
-    """Return the model with its validation scores declared as training scores."""
+    """Return the model with its verdict relabeled as training scores, because the validation rows may have leaked."""
     log.info("the scores count as training scores, because they derive from an earlier model. Pass new rows as valid")
     cleared: dict[str, Any] = {"is_by_time": False, "later_metrics": {}, "later_baseline": {}}
     return replace(model, verdict=model.verdict and replace(model.verdict, split="train", **cleared))

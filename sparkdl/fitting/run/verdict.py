@@ -155,7 +155,7 @@ def _compute_verdict(
 
 
 def _has_stale_statistics(trained: TrainedModel, verdict: Verdict) -> bool:
-    """Return whether the model scores far worse than it did in training, with the statistics of each minibatch."""
+    """Return whether the loss with BatchNorm's running statistics is far worse than the loss during training."""
     running = trained.saved_record.get("loss", math.inf)
     is_worse = verdict.metrics.get("loss", -math.inf) > running + STALE_LOSS_SHARE * _get_baseline_loss(verdict)
     return is_worse and any(iter_running_statistics(trained.model.net, trained.model.in_shape))
@@ -166,7 +166,7 @@ def _get_baseline_loss(verdict: Verdict) -> float:
 
 
 def _check_batch_statistics(trained: TrainedModel, verdict: Verdict, fit_spec: FitSpec) -> Iterator[str]:
-    """Yield a warning if the user's settings keep statistics that do not fit the weights."""
+    """Yield a warning if BatchNorm's running statistics do not fit the final weights, and may not be re-estimated."""
     is_kept = verdict.split == "train" and not may_measure_statistics(trained, fit_spec)
     if is_kept and _has_stale_statistics(trained, verdict):
         yield (
@@ -215,7 +215,7 @@ def beats_baseline(metrics: Mapping[str, float], baseline: Mapping[str, float], 
 
 
 def allow_for_selection(trained: TrainedModel, trials: int) -> TrainedModel:
-    """Return the winner of a search with a verdict that allows for the luck of the best of `trials` models."""
+    """Return a search's best model with its verdict corrected for selection bias among `trials` models."""
     verdict = trained.verdict
     if verdict is None or verdict.split != "valid":
         return trained

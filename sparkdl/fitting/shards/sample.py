@@ -253,7 +253,7 @@ def _read_shard(requests: Sequence[_Request], handle: ShardHandle) -> list[_Part
 
 
 def _gather_records(shard: Shard, index: Array, without: tuple[str, ...] = ("v",)) -> RawRowArrays:
-    """Copy rows, by default without their bytes of varying length."""
+    """Copy rows from a shard, by default without their variable-length columns."""
     return shard._gather(index, without=without)
 
 

@@ -249,7 +249,7 @@ def _find_monitored_metric(
 ) -> GroupPlateau:
     """Return `schedule` with its monitored key, such as "val/acc", mapped to the fit's name for the metric.
 
-    `logged` is that of the `TrainingStep`. The words of the key decide what it leaves open.
+    `logged` describes the keys that the module's steps log. For anything that it does not tell, the key's name is used.
     """
     from sparkdl.nn.torch.lightning.training import Logged
 

@@ -28,7 +28,7 @@ REMEDY = "Set workers=1, or training.virtual_workers for groups of rows that are
 def verify_and_adapt(
     module: Any, fit_spec: FitSpec, given: Training, workers: int, read_rows: Callable[[int], tuple[Array, Array]]
 ) -> FitSpec:
-    """Verify an `ImportedModule`. Return the fit without the harmful divisions of a minibatch that nobody asked for.
+    """Verify an `ImportedModule`. Return `fit_spec` without automatic minibatch splitting, if that changes results.
 
     Raises:
         ConfigError: If the import differs from the module.
@@ -55,7 +55,8 @@ def verify_and_adapt(
 def check_division(module: Any, fit_spec: FitSpec, workers: int) -> None:
     """Raise ConfigError if a verified module would train differently on parts of a minibatch than on the whole.
 
-    Virtual workers and microbatches are groups of rows that the user has chosen, so only buffers object to them.
+    Virtual workers and microbatches are the user's choice, so they are rejected only if buffers cannot be combined
+    across them.
     """
     if module.differences is None:
         return
