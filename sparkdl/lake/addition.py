@@ -95,7 +95,7 @@ def add_version(
 
 
 def _require_same_columns(config: Config, model: TrainedModel) -> None:
-    """Raise ConfigError unless the runs of `config` read the model's columns for the model's task."""
+    """Raise ConfigError unless `config` has the model's task and label, and reads all its features."""
     task = get_task(model.data, model.model.loss)
     own = task.describe_input(model.data).spec or model.data.spec
     spec = config.data.spec
@@ -108,7 +108,7 @@ def _require_same_columns(config: Config, model: TrainedModel) -> None:
 
 
 def _hash_addition(config: Config, model: TrainedModel) -> str:
-    """Identify a repeated call, in which the user may have corrected `registry.mlflow`."""
+    """Hash a model and its configuration without `[registry]`, to recognize a repeated call of `add_version`."""
     settings = redact(to_dict(config)) | {"registry": None}
     text = json.dumps([settings, model.data.to_json()], sort_keys=True, default=str)
     return hashlib.sha256(text.encode() + model.params.tobytes()).hexdigest()

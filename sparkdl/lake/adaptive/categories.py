@@ -1,4 +1,4 @@
-"""Counts of categories that are carried from run to run, so that values accumulate rows and dead ones are dropped."""
+"""Category counts that are carried between retraining runs, so that vocabularies gain new values and drop old ones."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class CategoryHistory:
         return CategoryHistory(tables)
 
     def recount_rare(self, info: DataInfo, rows: Frame) -> CategoryHistory:
-        """Count the rare values in all remembered `rows`, since the stored history lacks their earlier ones."""
+        """Recount the rare categories in `rows`, because the stored history omits the counts of rare values."""
         least = info.spec.min_stored_rows
         if least == 1 or not any(pc.any(pc.less(table["count"], least)).as_py() for table in self.tables.values()):
             return self

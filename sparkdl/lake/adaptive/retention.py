@@ -12,7 +12,10 @@ from sparkdl.lake.registry.store import Registry
 
 
 def extend_retention(config: Config, registry: Registry) -> RegistryConfig:
-    """Return `[registry]`, with the default `keep` raised to reach the version that preceded the unlabeled rows."""
+    """Return the `[registry]` section, with the default `keep` raised to cover `lake.label_delay`.
+
+    The adaptive policy needs the version that was in production before the newly labeled rows arrived.
+    """
     assert config.lake is not None
     assert config.registry is not None
     settings = config.registry

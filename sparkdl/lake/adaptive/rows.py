@@ -30,7 +30,7 @@ MAX_LOCAL_WORK = 1e11  # forward operations of one pass, for which an update tak
 
 @dataclass(frozen=True)
 class RunRows:
-    """The rows of the remembered partitions.
+    """The rows that an adaptive update reads: those of the recent partitions and of a sample of older ones.
 
     Attributes:
         train: Their training rows.
@@ -38,7 +38,7 @@ class RunRows:
         older: Held-out rows of the others, or None.
         sizes: Row count of each partition, oldest first.
         fresh: The partitions to train on in full.
-        sample_rows: Most rows of a sample.
+        sample_rows: Maximum number of rows in `sample`.
         is_local: Whether the rows were collected from Spark.
     """
 
@@ -52,7 +52,7 @@ class RunRows:
 
     @cached_property
     def sample(self) -> pa.Table:
-        """A bounded table of new training rows."""
+        """A random sample of the new training rows, collected to the driver."""
         share = self.sample_rows / max(1, sum(self.sizes[value] for value in self.fresh))
         return collect_together([sample_partitions(self.train, dict.fromkeys(self.fresh, share), "sample")])[0]
 

@@ -41,7 +41,7 @@ class ChangedPlanError(ConflictError, ConfigError):
 
 
 class IncompleteErasureError(DataError):
-    """Something may still hold the rows. `erasure` tells what has been deleted."""
+    """An erasure has left files or versions that may hold the rows. Its `erasure` lists what has been deleted."""
 
     erasure: Erasure
 
@@ -127,7 +127,7 @@ def erase(
 
 
 def require_complete(result: Erasure, accept_left: bool = False) -> None:
-    """Raise IncompleteErasureError if a remaining version or a stored file may hold the person."""
+    """Raise IncompleteErasureError if a remaining version or a stored file may hold the erased person's data."""
     remains = []
     if result.known_to:
         remains.append(

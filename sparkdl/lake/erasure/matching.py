@@ -69,7 +69,7 @@ class RowMatcher:
         return has_keys or any(column in names if column else has_extras for column, _ in self._masks)
 
     def find_columns(self, table: pa.Table) -> list[str]:
-        """List the columns that have one of the texts as a word, or as a number that is not a usual value there."""
+        """List the columns that contain one of the person's `texts`, as a word or as a value that the lake lacks."""
         found = {
             name
             for name, text, _ in self._iter_equal_cells(table)
@@ -91,7 +91,7 @@ class RowMatcher:
         """Flag the rows that the lake's partition `value` lacks. Return None if the rows cannot be compared.
 
         Rows are compared by their keys, or else by their features. `strict` also compares the features and all texts,
-        which finds the rows that were made anonymous.
+        which finds the rows that were anonymized in the lake.
         """
         if self._has_histories and not self.keys:  # the forecast of a single series
             return np.zeros(len(table), bool)
@@ -115,7 +115,7 @@ class RowMatcher:
         return ~np.asarray(is_present)
 
     def _select_texts(self, table: pa.Table, name: str) -> set[str]:
-        """Return the texts to look for in a column. If the table lacks the column of a text, it may be in any."""
+        """Return the mask values to search for in a column: all except those that name another column of the table."""
         others = {each.lower() for each in table.column_names} - {name.lower()}
         return {text for column, text in self._masks if column not in others}
 

@@ -65,7 +65,7 @@ HISTORY = (
 
 @dataclass
 class Findings:
-    """The number of a person's rows in each searched location, and a sentence for each kind of file that is left.
+    """The number of the person's rows in each searched location, and a message for each kind of file that remains.
 
     `drafts` are the folders of unfinished scoring jobs.
     """
@@ -150,7 +150,7 @@ class _File(NamedTuple):
 
 
 class _Search:
-    """The search of one folder or table."""
+    """Finds and deletes a person's stored predictions in one folder or table."""
 
     def __init__(self, config: Config, registry: Registry, location: Location, deletes: bool) -> None:
         assert config.lake is not None

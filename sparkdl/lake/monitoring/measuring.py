@@ -222,7 +222,7 @@ class _ScoredRows:
         self._rng = np.random.default_rng(zlib.crc32(self._values.tobytes()))
 
     def add_up(self, positions: Array) -> Sums:
-        """Return the sums of some rows. "quantiles" has rows of (values, weight), which are joined, not added."""
+        """Return the additive statistics of the rows at `positions`. "quantiles" is merged by concatenation instead."""
         sums = {f"column {name}": column.add_up(positions) for name, column in self._inputs.items()}
         counts = [len(positions), self._is_unscored[positions].sum(), self._is_ambiguous[positions].sum(), 0]
         positions = positions[np.isfinite(self._values[positions]).all(axis=1)]
@@ -252,7 +252,7 @@ class _ScoredRows:
         return None if is_empty else self._scorer.labels.read(labels)
 
     def _summarize(self, values: Array) -> Array:
-        """Reduce predictions to (N, summaries): the likeliest class, the second probability of two, or the mean."""
+        """Reduce each prediction to one number per label: the top class, the positive probability or the mean value."""
         heads = list_heads(self._scorer.metrics.loss) if self._scorer else []
         if not (heads or self._has_classes):
             return np.asarray(values.mean(axis=1, keepdims=True))

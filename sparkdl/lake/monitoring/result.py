@@ -142,7 +142,7 @@ class MonitorResult:
 
 
 def choose_drifting_input(drift: Mapping[str, float], alerted: Collection[str]) -> str:
-    """Name the input with the largest drift. One with an alert comes first, so that the weather does not hide it."""
+    """Return the input with the largest drift, preferring inputs with an alert to those that always vary."""
     return max(drift, key=lambda name: (name in alerted, drift[name]), default="")
 
 

@@ -54,7 +54,7 @@ class ListedSource(NamedTuple):
         return rows.select(*(quote_column(name) for name in rows.columns if name in {*columns, PARTITION}))
 
     def list_logged_days(self) -> set[str]:
-        """List the partitions that hold requests of one UTC day."""
+        """List the date partitions that hold the server's request logs. Their days are in UTC."""
         if not isinstance(self.source, FileSource) or self.config.type != "date":
             return set()
         groups = self.source.group_files(str(self.listing.until))

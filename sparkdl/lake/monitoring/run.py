@@ -444,7 +444,7 @@ def _count_label_partitions(outcome: Outcome, listing: Manifest) -> int:
 
 
 def _has_drifted_by_missing(m: Measurement, facts: VersionFacts) -> bool:
-    """Return whether an input has drifted, and has another share of missing values than in training."""
+    """Return whether an input has drifted, and its share of missing values differs from that in training."""
     shares = facts.expected_shares
     drifted = (name for name, column in m.columns.items() if column.drift > column.chance and name in shares)
     return any(abs(m.columns[name].missing - shares[name]["missing"]) > MISSING_TOLERANCE for name in drifted)

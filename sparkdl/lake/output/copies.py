@@ -43,7 +43,7 @@ SCORED_COLUMN = re.compile(
 
 @dataclass(frozen=True)
 class CopiedColumns:
-    """The way from the columns that were read to those of an output.
+    """Converts the input columns that are copied to a prediction output to the types that the output already has.
 
     Attributes:
         target: Tells the reader which columns to provide as text too.

@@ -93,7 +93,7 @@ def _order_by_file_time(rows: DataFrame, values: Collection[str]) -> DataFrame:
 
 
 def _find_runs(rows: DataFrame, learned: Mapping[str, str]) -> list[str]:
-    """Find the partitions that have their learned fingerprint without one run of rows, in the column "order"."""
+    """Find the partitions whose fingerprint is the learned one after removing one contiguous run, sorted by "order"."""
     totals = [(value, *fingerprint.split(":")[-2:]) for value, fingerprint in learned.items()]
     known = rows.sparkSession.createDataFrame(totals, f"{PARTITION} string, count string, sum string")
     whole = Window.partitionBy(PARTITION)

@@ -1,4 +1,4 @@
-"""Applying the partitions' splits to a DataFrame."""
+"""Selecting the held-out rows of each lake partition in a DataFrame, by the partition's `Split`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def inherit_splits(
 def add_draws(
     df: DataFrame, lake: LakeConfig, spec: DataSpec, splits: Mapping[str, Split], *, is_read_once: bool = False
 ) -> DataFrame:
-    """Add the columns `PARTITION` and `DRAW`, which do not depend on the order or the files of the rows.
+    """Add the columns `PARTITION` and `DRAW`, a pseudo-random number that is independent of row order and files.
 
     Rows with equal hashes are numbered in the order of their labels. That needs a shuffle, so a job first looks for
     such rows, unless the result `is_read_once`.

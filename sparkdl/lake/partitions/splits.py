@@ -20,7 +20,8 @@ class Split(NamedTuple):
         columns: The hashed columns.
         fraction: The share of the rows that is held out.
         is_key: Whether rows with equal `columns` stay together. Otherwise each is drawn on its own.
-        skips_copies: Whether rows with equal `columns` are never held out, because the learned ones are unknown.
+        skips_copies: Whether duplicates in `columns` are never held out, because it is unknown which of them were
+            trained on.
     """
 
     columns: tuple[str, ...] = ()
@@ -29,7 +30,7 @@ class Split(NamedTuple):
     skips_copies: bool = False
 
     def intersect(self, other: Split) -> Split:
-        """Return a split that holds out only rows which both hold out."""
+        """Return a split that holds out only rows that both `self` and `other` hold out."""
         if (self.columns, self.is_key) != (other.columns, other.is_key):
             return Split()
         skips_copies = self.skips_copies or other.skips_copies

@@ -265,7 +265,10 @@ def _warn_of_little_evidence(verdict: PromotionVerdict) -> PromotionVerdict:
 def _reject_below_baseline(
     verdict: PromotionVerdict, config: PromotionRulesConfig, is_replacement: bool
 ) -> PromotionVerdict:
-    """Reject a candidate that loses to a constant and to any production version. A first one must lose clearly."""
+    """Reject a candidate that is worse than both a constant prediction and the production version.
+
+    A registry's first version is rejected only if it is clearly worse than the constant.
+    """
     rows, new, old = verdict.score
     if verdict.baseline is None or verdict.reasons:
         return verdict
@@ -469,7 +472,7 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
 
 
 def _count_unknown_rows(verdict: PromotionVerdict) -> MetricComparison:
-    """Return the score of all rows. In the log loss, a label that no version knows has the lowest probability."""
+    """Return the verdict's score including the rows of unknown classes, which get the maximum log loss."""
     rows, *values = verdict.score
     if verdict.metric != "log_loss" or not verdict.unknown:
         return verdict.score

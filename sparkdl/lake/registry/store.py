@@ -364,7 +364,10 @@ class Registry(RegistryReader):
         return target
 
     def _update_mlflow(self, target: Version, replaced: Version | None, uri: str | None) -> Version:
-        """Move the alias to `target`, and return it. A marker keeps a repeated rollback from going further back."""
+        """Move MLflow's "champion" alias to the version `target`, and return that version.
+
+        A marker file records the unfinished update, so that a repeated rollback does not go back one more version.
+        """
         previous = replaced or target
         stored = (each.about.get("config", {}).get("registry", {}).get("mlflow") for each in (previous, target))
         if uri := uri or next(filter(None, stored), None):

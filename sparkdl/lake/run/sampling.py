@@ -1,4 +1,4 @@
-"""Reading bounded samples of a run's new and learned partitions, to find the new ones that are odd."""
+"""Sampling a retraining run's new and learned partitions, to find the new ones that are anomalous."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class PartitionSampler:
     info: DataInfo | None
 
     def find_surprises(self, selection: Selection) -> dict[str, str]:
-        """Return the reason for each new partition, for training or for evaluation, that is unlike the others."""
+        """Map each new training or holdout partition that is anomalous to the reason."""
         profile = selection.report.profile
         if profile is None:
             return {}

@@ -129,12 +129,12 @@ class Selection:
 
 @dataclass(frozen=True)
 class Repetition:
-    """What makes a repeated run follow the version that an erasure replaces.
+    """The settings with which an erasure repeats a retraining run of the version that it replaces.
 
     Attributes:
         policy: The policy to train with.
         left_out: The partitions to skip. They take the place of `window.first`.
-        learned: The partitions that the version has learned, which a surprise does not quarantine.
+        learned: The partitions that the version has learned. They are not quarantined, even if they are anomalous.
         manifest: That version's manifest, if it is readable.
     """
 

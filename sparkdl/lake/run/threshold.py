@@ -15,14 +15,17 @@ MIN_POSITIVE_ROWS = 50  # with fewer, a new value is noisier than the old one is
 
 @dataclass
 class ThresholdHeir:
-    """Gives a candidate the threshold of `production`, and collects the findings for the verdict."""
+    """Transfers the production model's decision threshold to a candidate, and collects any warnings and failures."""
 
     production: TrainedModel | None
     warnings: list[str] = field(default_factory=list)
     reasons: list[str] = field(default_factory=list)
 
     def apply(self, model: TrainedModel, holdout: Any) -> TrainedModel:
-        """Return the model with the same value, or with one that meets the same goal on the held-out rows."""
+        """Return the candidate `model` with the production model's decision threshold.
+
+        If that threshold was tuned for a precision, recall or cost goal, it is tuned again on the `holdout` rows.
+        """
         if self.production is None or (old := self.production.data.threshold) is None:
             return model
         label = None if old.positive is None else self.production.scorer.classes[old.positive]
@@ -42,6 +45,6 @@ class ThresholdHeir:
         return replace(model, data=replace(model.data, threshold=chosen))
 
     def amend(self, verdict: PromotionVerdict) -> PromotionVerdict:
-        """Add the findings of `apply` to the candidate's verdict."""
+        """Return the promotion verdict with the warnings and rejection reasons from `apply` added."""
         reasons = (*verdict.reasons, *self.reasons)
         return replace(verdict, reasons=reasons, warnings=(*verdict.warnings, *self.warnings))

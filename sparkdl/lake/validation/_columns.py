@@ -54,7 +54,7 @@ def describe_odd_numbers(new: Array, usual: Sequence[Array]) -> str | None:
 
 
 def is_negated(new: Array, usual: Sequence[Array], fewest: int = MIN_ROWS) -> bool:
-    """Return whether numbers (N,) that have one sign in the `usual` partitions have the other one, at a like size."""
+    """Return whether the values (N,) have the opposite sign of those in the `usual` partitions, and a similar size."""
     known = np.concatenate(usual)
     if np.count_nonzero(new) < fewest or np.count_nonzero(known) < MIN_ROWS:
         return False
@@ -77,7 +77,7 @@ def has_unseen_categories(new: Array, usual: Sequence[Array]) -> bool:
 def measure_rescaling(
     new: tuple[Array, Array | None], usual: Sequence[tuple[Array, Array | None]], least: float, fewest: int = MIN_ROWS
 ) -> float | None:
-    """Return the factor by which values have changed scale, if it is `least` or more from every usual partition.
+    """Return the factor by which a partition's values differ in scale from all `usual` ones, or None if under `least`.
 
     Each partition is given as its values and their predictions, or None. A change that was predicted does not count,
     and neither does a partition with under `fewest` nonzero values.
@@ -112,7 +112,7 @@ def _measure_log_size(values: Array, predictions: Array | None, fewest: int) -> 
 
 
 def _follows_time(partitions: Sequence[Array]) -> bool:
-    """Return whether a column describes its partition, as a month or a holiday does, or counts up or down."""
+    """Return whether a column is constant within partitions, like a month, or rises or falls steadily across them."""
     if np.median([len(np.unique(x)) for x in partitions]) < 2:
         return True
     low, middle, high = np.transpose([np.quantile(x, [0.25, 0.5, 0.75]) for x in partitions])

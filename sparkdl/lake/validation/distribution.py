@@ -85,7 +85,7 @@ class CategoryCounts:
 
     @property
     def expected_unseen_share(self) -> float:
-        """Good-Turing estimate for new rows: the share of rows without which their category would not be stored."""
+        """The Good-Turing estimate of the share of new rows whose category is not among the stored ones."""
         least = MIN_STORED_ROWS if self.others else 1
         return (self.others + sum(n for n in self.counts.values() if n <= least)) / max(1.0, self.total_row_count)
 

@@ -34,7 +34,7 @@ class Quarantine:
 
     Attributes:
         found: The reason for each partition that this run has quarantined.
-        lasting: The reason for each surprising partition that is trained on nevertheless.
+        lasting: The reason for each anomalous partition that is trained on anyway, because its change has persisted.
     """
 
     def __init__(
@@ -145,7 +145,10 @@ class Quarantine:
         return self._add(reasons)
 
     def add_surprises(self, reasons: Mapping[str, str], *, trusted: Collection[str] = ()) -> bool:
-        """Quarantine surprises unless they are `trusted`, last or recur. Return whether `skipped` changed."""
+        """Quarantine the anomalous partitions in `reasons`, and return whether the set `skipped` has changed.
+
+        Partitions are spared if they are `trusted`, or if their anomaly persists or recurs periodically.
+        """
         self.lasting = {}
         for values in self._group_consecutive({*self._select_undecided(reasons), *self._changing}):
             findings = {value: reasons[value] for value in values if value in reasons}
@@ -165,7 +168,7 @@ class Quarantine:
         return self._add({value: reason for value, reason in reasons.items() if value not in learned}) or bool(released)
 
     def _find_recurring(self, reasons: Mapping[str, str]) -> set[str]:
-        """Find the partitions in which one kind of finding occurs three times at equal intervals, as on Sundays."""
+        """Find the partitions whose kind of anomaly has occurred three times at equal intervals, as on Sundays."""
         positions = {value: i for i, value in enumerate(self._listing.partition_values)}
         findings = {value: entry.reason for value, entry in self._earlier.items() if not entry.version} | {**reasons}
         texts = {positions[value]: reason for value, reason in findings.items() if value in positions}
@@ -253,7 +256,7 @@ def _parse_finding(reason: str) -> tuple[str, float]:
 
 
 def _agree(first: str, second: str) -> bool:
-    """Return whether two reasons describe changes of the same kind and of a like size."""
+    """Return whether two quarantine reasons describe changes of the same kind and of a similar size."""
     (kind, factor), (other_kind, other_factor) = _parse_finding(first), _parse_finding(second)
     return kind == other_kind and (
         1 in (factor, other_factor) or 1 / LIKE_FACTOR <= factor / other_factor <= LIKE_FACTOR

@@ -47,7 +47,7 @@ class _Scored(NamedTuple):
 
 
 class _Sample(NamedTuple):
-    """A partition's sampled row count, the values that each column has in them, and their scores."""
+    """A sample of one partition: its row count, each column's non-missing values, and the model's scores."""
 
     rows: int
     columns: Mapping[str, Array]
@@ -56,9 +56,9 @@ class _Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class SurpriseFinder:
-    """Compares samples of partitions. Without a `model`, it does not test how the labels relate to the features.
+    """Finds anomalous partitions in samples. Without a `model`, it does not test how labels relate to features.
 
-    `ranges` is `checks.ranges`, within which a feature's values are never a surprise.
+    `ranges` is `checks.ranges`, within which a feature's values are never anomalous.
     """
 
     spec: DataSpec
@@ -72,7 +72,7 @@ class SurpriseFinder:
         """Return the reason for each `new` partition that is unlike all `learned` ones, or else all other new ones.
 
         Partitions are ordered oldest first. `held_out` has rows of the learned ones that the model was not trained on.
-        A higher loss alone is no surprise, because drift causes it.
+        A higher loss alone is not an anomaly, because ordinary drift also causes it.
         """
         samples = {value: self._summarize(rows) for value, rows in new.items() if len(rows) >= MIN_ROWS}
         usual = [self._summarize(rows) for rows in learned if len(rows) >= MIN_ROWS]
@@ -182,7 +182,7 @@ def _describe_lost_correlation(new: _Scored, learned: Sequence[_Scored], unseen:
 
 
 def _has_swapped_classes(new: _Scored, learned: Sequence[_Scored]) -> bool:
-    """Return whether two classes are swapped, which unequal shares show in fewer rows than the correlation needs."""
+    """Return whether a partition's two classes are swapped. With imbalanced classes, a correlation needs more rows."""
     if new.targets.shape[1] > 2 or _correlate([new]) >= 0:
         return False
     # The slope of the labels on the predictions, around one half, is 1 if they are calibrated, and -1 after a swap.
