@@ -1,4 +1,4 @@
-"""The sizes below which a job loses less time by using NumPy than a new host needs to compile the job's kernels."""
+"""The job sizes below which NumPy is faster than compiling the numba kernels and then running them."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ SLOW_LAYERS_SHARE = 1 / 15
 def count_small_rows(
     operations: float, weights: Iterable[Mapping[str, object]], work: float = SMALL_SCORING_WORK
 ) -> float:
-    """Return how many rows of `operations` fit into `work`, or 0 for int8 weights, which NumPy only emulates."""
+    """Return how many rows fit into a budget of `work` at `operations` per row. Return 0 if any weight is int8."""
     has_int8 = any(isinstance(W, Int8Matrix) for named in weights for W in named.values())
     return 0 if has_int8 else work / max(operations, 1)
 
 
 def scale_limit(limit: float, net: Layer, in_shape: Shape) -> float:
-    """Return the size of the largest small fit of a network, given the `limit` for dense layers."""
+    """Scale `limit`, the largest fit of dense layers that uses NumPy, down for networks that NumPy runs slowly."""
     is_slow = any(layer.is_imported or isinstance(layer, SLOW_LAYERS) for layer, _ in iter_layers(net, in_shape))
     return limit * SLOW_LAYERS_SHARE if is_slow else limit

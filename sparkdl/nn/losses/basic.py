@@ -73,7 +73,7 @@ class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
         return np.zeros(len(y), bool)
 
     def _list_heads(self) -> list[Head]:
-        """Return the labels that each have their own outputs and loss. Most losses have none."""
+        """Return one `Head` per label of a multitask loss, or [] for any other loss."""
         return []
 
     def forward(self, z: Array, y: Array) -> Array:
@@ -167,7 +167,7 @@ class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
 
 
 class Head(NamedTuple):
-    """One label: its name, its column of the targets, its slice of the outputs, and its loss with a weight."""
+    """One label of a multitask loss: its name, target column, output slice, loss and loss weight."""
 
     name: str
     column: int

@@ -173,7 +173,7 @@ class GraphLoss(Loss):
 
 
 def has_choices(loss: Loss) -> bool:
-    """Return whether the network chooses each row's class itself, as an SVM does."""
+    """Return whether the network outputs its predicted class besides the probabilities, as an imported SVM does."""
     return isinstance(loss, GraphLoss) and loss.has_choices
 
 

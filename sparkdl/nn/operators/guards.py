@@ -111,7 +111,7 @@ def select_branch(branches: Sequence[Branch], train: bool, sizes: Mapping[str, i
 
 
 def find_changing_test(branches: Sequence[Branch], train: bool, sizes: Sequence[int] = SCORED_SIZES) -> Guard | None:
-    """Return a condition that may select other steps at some of these batch sizes than at the others."""
+    """Return a branch condition whose result may differ between the batch sizes in `sizes`."""
     for guard in (guard for branch in branches if branch.train == train and branch.steps for guard in branch.guards):
         names = guard.list_sizes()
         if ROWS in names and (names != {ROWS} or len({guard.holds({ROWS: size}) for size in sizes}) > 1):

@@ -113,7 +113,7 @@ def _put(x: Any, index: Array, source: Any) -> Any:
 
 @register()
 def _put_into_view(x: Any, views: Sequence[Sequence[Any]], source: Any) -> Any:
-    """Return a copy of x with `source` in one view. `views` holds the operators, with their arguments, that take it."""
+    """Return a copy of x with `source` written into a view. `views` lists the operators and arguments of that view."""
 
     def take(array: Array) -> Array:
         return reduce(lambda base, view: OPERATORS[view[0]](base, *view[1:]), views, array)

@@ -43,10 +43,11 @@ class Lookup(NamedTuple):
 
 @dataclass
 class LookupTracer:
-    """Runs the rearranging steps on codes, `position + FORMULA_STEP * formula`, in place of the input values.
+    """Traces which input positions index which embedding tables, by running a graph's steps on integer codes.
 
-    `formulas` numbers each distinct sequence of arithmetic, starting at 1. `casts` has the integer types to which a
-    value was converted since its last arithmetic, because their truncation is part of the next formula.
+    A code is `position + FORMULA_STEP * formula`. `formulas` numbers each distinct sequence of arithmetic, starting at
+    1. `casts` has the integer types to which a value was converted since its last arithmetic, because their truncation
+    is part of the next formula.
     """
 
     constants: dict[str, Any]
@@ -147,7 +148,7 @@ def list_index_names(steps: Sequence[Step], tables: Collection[str]) -> list[str
 
 
 def bypass_arithmetic(steps: Sequence[Step], tables: Collection[str]) -> list[Step]:
-    """Index these tables with the input values themselves. The steps that become unused remain."""
+    """Return steps that index these embedding tables with the inputs directly. Unused steps are not removed."""
     bypasses: dict[str, Any] = {}
 
     def bypass(arg: Any) -> Any:

@@ -66,7 +66,7 @@ def group_rows(x: Array) -> list[list[int]]:
 def divide_rows(
     arguments: Sequence[Argument], x: Array, rows: list[int], activations: int, *, has_pairs: bool
 ) -> list[list[int]]:
-    """Divide some rows of x (N, width) into inference passes, whose memory does not grow with the lists' length.
+    """Split the indices `rows` of x (N, width) into inference batches of bounded memory, whatever the lists' length.
 
     `activations` counts the values of a row of the typical length. `has_pairs` adds a term that is quadratic in it.
     """

@@ -94,7 +94,7 @@ def _replace_step(step: Step, steps: Mapping[str, Step]) -> Step:
 
 
 def _follow_views(put: Step, steps: Mapping[str, Step]) -> Step:
-    """Write to a slice directly, instead of through an index for each of its elements."""
+    """Rewrite an indexed assignment to a slice as `put_into_view`, which needs no index per element."""
     views: list[tuple[Any, ...]] = []
     step = steps.get(put.args[1][1:])
     while step is not None and step.operator in VIEWS:

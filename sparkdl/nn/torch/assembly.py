@@ -45,7 +45,7 @@ class Imported(NamedTuple):
         returns_predictions: Whether the module returns the network's first output together with such a loss.
         plain: The network without branches and buffer rules, for checkpoints that hold this form.
         other_programs: Those of the training branches that have steps of their own, in order.
-        lost: What the graph cannot repeat of the module, in evaluation and in training mode.
+        lost: Descriptions of the module's behavior that the graph cannot reproduce, in evaluation and in training mode.
         tails: The results of `describe_tails` in training mode.
     """
 
@@ -75,7 +75,7 @@ def import_for_examples(module: Any, examples: Sequence[Any]) -> OperatorGraph:
 
 
 def reject_lost_behavior(module: Any, lost: Sequence[str], remedy: str = "") -> None:
-    """Raise ConfigError if a graph cannot repeat some of what a module or a loss does."""
+    """Raise ConfigError if `lost` lists any behavior of a module or a loss that its imported graph cannot reproduce."""
     if lost:
         reasons = "; ".join(dict.fromkeys(lost))
         raise ConfigError(f"{type(module).__name__} must run as it does in PyTorch, but {reasons}.{remedy}")

@@ -67,7 +67,10 @@ class TorchLoss(torch.nn.Module):  # type: ignore[misc]
 
 
 def to_standard_loss(loss: Any) -> Any | None:
-    """Return a common `torch.nn` loss, also for its functional form, or None. Raise ConfigError unless it reduces."""
+    """Return a standard `torch.nn` loss module for a module or its functional form, or None for any other loss.
+
+    Raise ConfigError if the loss does not reduce to a scalar.
+    """
     is_partial = isinstance(loss, functools.partial) and not loss.args
     function = loss.func if is_partial else loss
     if cls := next((cls for known, cls in CLASSES_BY_FUNCTION.items() if known is function), None):
@@ -398,7 +401,7 @@ def check_reduction(loss: GraphLoss, z: Array, y: Array) -> None:
 
 
 def is_summed(compute_value: Callable[[int], float]) -> bool:
-    """Return whether a loss is proportional to the number of copies of a batch. A contrastive one only grows."""
+    """Return whether a loss sums over rows, by testing if it is proportional to the number of copies of a batch."""
     once = compute_value(1)
     multiples = (math.isclose(compute_value(n), n * once, rel_tol=SUM_TOLERANCE) for n in (2, 4))
     return 0 < abs(once) < math.inf and all(multiples)

@@ -90,7 +90,7 @@ def list_slice_guards(program: Any, names: dict[Any, str]) -> Iterator[tuple[int
 
 
 def describe_tails(program: Any, names: dict[Any, str]) -> Iterator[tuple[Guard, str]]:
-    """For each slice such as `x[:, -20:]`, yield the condition that it cuts no list, and the harm if it does."""
+    """For each slice such as `x[:, -20:]`, yield a guard that no list is longer, and the message if the guard fails."""
     for size, bounds in _list_slices(program, names):
         for start in (each for each in bounds[:1] if isinstance(each, int) and each < -1):
             harm = (

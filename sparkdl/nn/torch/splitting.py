@@ -41,11 +41,11 @@ class Differences(NamedTuple):
     """The relative differences between a whole minibatch and its parts.
 
     Attributes:
-        outputs: That of the network's outputs.
-        gradient: That of the loss's gradient with respect to equal outputs.
-        buffers: That of each buffer's change, by name.
-        padding: That between a row's predictions with and without padding.
-        predictions: That between a row's predictions with and without the other rows.
+        outputs: The relative difference in the network's outputs.
+        gradient: The relative difference in the loss's gradient, given equal outputs.
+        buffers: The relative difference in each buffer's update, by name.
+        padding: The relative difference between a row's predictions with and without padding.
+        predictions: The relative difference between a row's predictions with and without the other rows.
     """
 
     outputs: float
@@ -153,7 +153,7 @@ def _compare(graph: OperatorGraph, p: ParamTree, loss: Loss, batch: tuple[Array,
 
 
 def _run(graph: OperatorGraph, p: ParamTree, inputs: Sequence[Array], rows: int = 0) -> tuple[list[Array], Any]:
-    """Return the outputs and the proposals for the buffers by path, in a step of `rows` rows or else in evaluation."""
+    """Run a graph in a training step of `rows` rows, or in evaluation if 0. Return its outputs and new buffers."""
     rng: Any = _EqualDraws()
     trace = TracedPass()
     dtype = next((value.dtype for value in p.values()), np.dtype(np.float32))

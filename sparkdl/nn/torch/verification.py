@@ -212,7 +212,7 @@ class _Comparison:
         return error if error > ROUNDING_SHARE * self.tolerance else 0.0
 
     def _check_rows_alone(self, x: Array) -> None:
-        """Raise ConfigError if all rows get the same outputs alone, unless those may only serve a custom loss."""
+        """Raise ConfigError if all rows give the same output when run alone, unless only a custom loss may use it."""
         is_custom = self.function is not None or self.imported.source.call.labels
         if is_custom and not any(step.operator == "batch_norm" and step.args[5] for step in self.graph.steps):
             return

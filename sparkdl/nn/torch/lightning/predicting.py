@@ -81,7 +81,7 @@ def transfer_batch(view: Any, batch: Any, is_predicting: bool) -> Any:
 
 
 def _list_unlabelled_batches(view: Any, columns: Columns) -> list[Any]:
-    """List the batch structures for a prediction. Those with labels get zeros."""
+    """List the batch structures to try for a prediction. Those that include labels get zeros as labels."""
     plain = list_batches(columns)
     labelled = list_batches(columns, torch.zeros(count_rows(columns), dtype=torch.int64))
     return plain[:2] + labelled + plain[2:] if list_batch_hooks(view) else plain + labelled

@@ -96,7 +96,7 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         return result
 
     def trace(self, loss: Any) -> Trace:
-        """Describe the operations so far that lead to `loss`."""
+        """Return the `Trace` of the recorded operations that `loss` depends on."""
         needed = {id(loss): loss}
         operations = []
         numbers: dict[Slot, float] = {}
