@@ -47,7 +47,7 @@ class HasAccess(Protocol):
         """Give a file or folder these permissions, as far as this account and the file system allow."""
 
     def is_fixed(self, path: str) -> bool:
-        """Return whether a path must stay in place, so that only its contents can be replaced."""
+        """Return whether a path cannot be renamed, like a mount point, so that only its contents can be replaced."""
 
 
 def copy_access(files: object, source: str, target: str) -> None:
@@ -93,5 +93,5 @@ def set_local_access(path: str, access: Access) -> None:
 
 
 def limit_group(mode: int) -> int:
-    """Return a mode whose group may do no more than everyone else, for a path that could not keep its group."""
+    """Limit a mode's group permissions to those of others, for a path whose group could not be preserved."""
     return mode & ~0o070 | mode & mode << 3 & 0o070

@@ -69,7 +69,7 @@ class Staging:
         return self.files.exists(f"{self.folder}/{INTENT}")
 
     def may_have_intent(self) -> bool:
-        """Do what `has_intent` does, for an account that may not enter the staging folder."""
+        """Return whether a commit may be unfinished, without needing access to the private staging folder."""
         return self.files.exists(self.folder + FLAG) if isinstance(self.files, HasAccess) else self.has_intent()
 
     def list_replaced(self) -> list[str]:
@@ -345,6 +345,6 @@ def _select(files: Mapping[str, Any], scopes: Sequence[str]) -> dict[str, Any]:
 
 
 def _group(names: Iterable[str], fixed: Collection[str], last: Collection[str]) -> list[str]:
-    """Return the fewest paths that hold the named files and are not `fixed`, with those in `last` at the end."""
+    """Return the fewest paths to move that cover the files `names` and are not `fixed`. Those in `last` come last."""
     paths = {next(path for path in (*_list_parents(name), name) if path not in fixed) for name in names}
     return sorted(paths, key=lambda path: (not set(path.split("/")).isdisjoint(last), path))

@@ -157,7 +157,7 @@ class HadoopFiles:
             system.setPermission(target, self._jvm.org.apache.hadoop.fs.permission.FsPermission(mode))
 
     def is_fixed(self, path: str) -> bool:
-        """Return whether a folder may not move, or would lose its encryption zone or its snapshots to a new one."""
+        """Return whether a folder cannot be renamed, or a replacement would lose its encryption zone or snapshots."""
         if self.scheme(path) in OBJECT_SCHEMES or not self.exists(path):
             return False
         system, target = self.get_filesystem(path), self.to_hadoop_path(path)

@@ -131,7 +131,7 @@ class ObjectStoreFiles:
         return self._store
 
     def _honors_conditions(self, path: str) -> bool:
-        """Create an object beside `path` twice, because some S3-compatible servers ignore If-None-Match."""
+        """Return whether the server enforces If-None-Match, by creating an object beside `path` twice."""
         probe = f"{posixpath.dirname(path)}/.{posixpath.basename(path)}.probe"
         try:
             return not (self._put_if_absent(probe, b"") and self._put_if_absent(probe, b""))

@@ -65,7 +65,7 @@ def encode_json(value: Any) -> bytes:
 
 
 def has_json_keys(content: bytes, *keys: str) -> bool:
-    """Return whether a file is a JSON object with these keys. One with a checksum is stored state, and never counts."""
+    """Return whether a file is a JSON object with these keys. Checksummed files are internal state, and never match."""
     value = _parse_object(content)
     return value.keys() >= set(keys) and "crc32" not in value
 

@@ -98,7 +98,7 @@ def recover(files: Files, path: str) -> None:
 
 
 def remove_leftovers(files: Files, path: str, *, held: Staging | None = None) -> None:
-    """Do what `recover` does, and delete the staging folders of stopped jobs. The caller holds the lock of `held`."""
+    """Recover stopped commits like `recover`, and delete their staging folders. The caller holds the lock of `held`."""
     for staging in list_stagings(files, path):
         if staging == held:
             continue

@@ -136,7 +136,7 @@ def check_format_version(
 
 
 def convert_defaults_version(version: int | None) -> dict[str, Any]:
-    """Return the `ReadingOptions` in which a value of `data.defaults_version` differs from today's."""
+    """Return the `ReadingOptions` fields that a `data.defaults_version` sets to other values than today's defaults."""
     version = version or LAST_VERSION
     options: dict[str, Any] = {
         name: False for since in READING_SINCE if since > version for name in READING_SINCE[since]
@@ -197,7 +197,7 @@ def upgrade_metrics(model: Mapping[str, Any], history: list[Any], classes: int) 
 
 
 def upgrade_evaluation(record: dict[str, Any]) -> dict[str, Any]:
-    """Name the average in the gate's result of a version or a run. Up to 0.9.0, a plain "f1" was the macro average."""
+    """Rename "f1", "precision" or "recall" in a stored promotion verdict to its macro average, as meant up to 0.9.0."""
     if (record.get("evaluation") or {}).get("metric") not in AVERAGED_METRICS:
         return record
     if "config" in record:  # a version, after which the registry's configuration keeps its meaning
@@ -225,7 +225,7 @@ def _mark_macro(value: Any, names: Collection[str], is_metric: bool = False) -> 
 
 
 def iter_unstored_identities(identity: str) -> Iterator[str]:
-    """Yield the identities that 0.7.0, which stored only their hash, may have given to a retraining run."""
+    """Yield the identity strings that 0.7.0 may have used for a retraining run. That release stored only their hash."""
     *data, settings = json.loads(identity)
     if "defaults_version" not in settings["data"]:  # which that release listed as omitted
         settings["data"]["defaults_version"] = settings["omitted"].setdefault("data", {})["defaults_version"] = 2
@@ -240,7 +240,7 @@ def iter_unstored_identities(identity: str) -> Iterator[str]:
 
 
 def _list_stored_reading(version: int | None) -> dict[str, Any]:
-    """Return the `ReadingOptions` in which a record with this `data.defaults_version` differs from today's."""
+    """Return the `ReadingOptions` fields that differ from today's for a record with this `data.defaults_version`."""
     return convert_defaults_version(version) | dict.fromkeys(LATER_READING, False)
 
 
@@ -276,7 +276,7 @@ def _mark_custom_kinds(value: Any) -> Any:
 
 
 def _mark_text_columns(data: Any, release: str | None) -> Any:
-    """Copy a `DataInfo`, and name how the release that trained the model has read its texts."""
+    """Copy a stored `DataInfo`, and add the options with which its release read text columns."""
     if "table" not in (data or {}).get("preprocess", ()):
         return data
     data = copy.deepcopy(data)
@@ -367,7 +367,7 @@ def _list_values(about: Mapping[str, Any], version: int) -> dict[str, Any]:
 
 
 def _select_bag_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings in the digest of a fit's finished networks, which left out all that 0.5.0 lacked."""
+    """Select the settings that go into the checksum of a bagged fit's finished networks: those that 0.5.0 had."""
     added = ["data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe"]
     added += [
         "data.pixel_range",
