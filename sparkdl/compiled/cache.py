@@ -103,7 +103,7 @@ def read_trusted_file(path: Path) -> bytes:
 
 
 def receive_kernels(load: Callable[[], Mapping[str, Any]]) -> None:
-    """Let this process use the files that `load` returns, as buffers by "folder/name", where its cache lacks them."""
+    """Use the kernel files that `load` returns, as buffers keyed by "folder/name", if the local cache lacks them."""
     global _load_received
     _load_received = load
 

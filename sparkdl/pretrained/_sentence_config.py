@@ -191,7 +191,7 @@ def _check_keys(
 
 
 def describe_pooling(width: int, flag: str = "pooling_mode_mean_tokens") -> Options:
-    """Return the files of a sentence-transformers model that pools as one of `POOLING_FLAGS` says."""
+    """Return the configuration files of a sentence-transformers model that pools by a `flag` of `POOLING_FLAGS`."""
     modules = [
         {"idx": i, "name": str(i), "path": path, "type": f"sentence_transformers.models.{kind}"}
         for i, (path, kind) in enumerate([("", "Transformer"), ("1_Pooling", "Pooling")])

@@ -257,7 +257,7 @@ class Encoder:
         return CHUNKERS["frames"](self, column, overlap, max_length, prefix).chunk(data)
 
     def _is_small_job(self, values: Any) -> bool:
-        """Return whether texts are too few to repay compiling. One text is a request, and a stream is read once."""
+        """Return whether `values` are too few texts to repay compiling. It is false for one text or an iterator."""
         is_stored = isinstance(values, list | tuple) or hasattr(values, "take")  # an array or a series
         if not is_stored or len(values) < 2 or self.modality != "text" or self.precision != "float32":
             return False

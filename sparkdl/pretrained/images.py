@@ -91,7 +91,7 @@ class ImageProcessor:
         return cls(**{"legacy": True, **record})
 
     def to_basic(self) -> ImageProcessor:
-        """Return a processor that ignores the metadata of files, and crops only below `UNCROPPED_SIZE`."""
+        """Return a processor that ignores EXIF and transparency, and crops only for sizes below `UNCROPPED_SIZE`."""
         shorter_side = self.shorter_side if self.size < UNCROPPED_SIZE else None
         return ImageProcessor(self.size, shorter_side, self.resample, legacy=True)
 

@@ -86,9 +86,9 @@ class Tokenizer(SharedDefinition):
         prompt: Text that is put before each text. Missing and blank texts stay missing.
         truncation_side: The end from which a long text loses tokens, "right" or "left".
         split_special_tokens: Whether a special token inside a text, such as "[SEP]", is treated as ordinary text.
-        version: The rules by which the model's files were read. Version 1 ignores some options.
-            Version 3 is that of a new byte-level tagger, which also reads a space before the first word, and of a
-            decoder without modules.json that is pooled by its last token.
+        version: The version of the rules for reading the tokenizer's files. Version 1 ignores some options. Version 3
+            applies to new byte-level taggers, which add a space before the first word, and to decoders without
+            modules.json that are pooled by their last token.
     """
 
     definition: str = field(repr=False)

@@ -170,7 +170,7 @@ class Staging:
         return fixed
 
     def _pass_on_access(self, added: Collection[str], old: set[str], fixed: set[str]) -> None:
-        """Give each new path the permissions of the path that it replaces, or else of the nearest replaced rows."""
+        """Give each new path the permissions of the path that it replaces, or else of the nearest replaced files."""
         files = self.files
         if not (old and isinstance(files, HasAccess)):
             return

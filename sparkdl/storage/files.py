@@ -187,7 +187,10 @@ class LocalFiles:
         set_local_access(to_local_path(path), access)
 
     def is_fixed(self, path: str) -> bool:
-        """Return whether a resolved path is mounted, holds the working directory, or is a folder that may not move."""
+        """Return whether a resolved path must not be renamed.
+
+        That holds for a mount point, and for a folder that contains the working directory or whose parent is read-only.
+        """
         with suppress(OSError), open("/proc/self/mountinfo", errors="replace") as mounts:  # `ismount` misses binds
             if any(line.split()[4] == path.replace(" ", r"\040") for line in mounts):
                 return True

@@ -139,7 +139,7 @@ class ObjectStoreFiles:
             self.delete_object(probe)
 
     def _put_if_absent(self, path: str, data: bytes) -> bool:
-        """Write an object unless the server reports that it exists. A server that rejects the condition gets none."""
+        """Create an object, or return False if it exists. A server without conditional writes overwrites it."""
         try:
             with _convert_to_os_errors(path):
                 self._writable_store.put(self._to_object_key(path), data, mode=self._put_mode)

@@ -169,7 +169,10 @@ def find_stored_target_scale(net: Mapping[str, Any]) -> tuple[tuple[float], tupl
 
 
 def upgrade_run_settings(before: dict[str, Any], now: Mapping[str, Any]) -> None:
-    """Match an interrupted retraining run to `now`, where 0.9.0 named the encoding or an average differently."""
+    """Upgrade the settings `before` of an interrupted retraining run in place, so that it can resume with `now`.
+
+    Release 0.9.0 named the text encoding and a metric's average differently.
+    """
     metrics = before.get("training", {}).get("metrics", [])
     plain = _list_plain_macro_averages(metrics, "name", AVERAGED_METRICS)
     renamed = [metric | {"average": "auto"} if metric in plain else metric for metric in metrics]

@@ -209,7 +209,7 @@ class TaskLifecycle:
         return self
 
     def limit_state(self, saved: Mapping[str, Any]) -> Self:
-        """Drop the learned state that `saved`, a result of `to_json`, lacks, so that its fit resumes."""
+        """Return the task without any learned state that a checkpoint's `saved` task lacks, so that it resumes."""
         return self
 
     def to_tensors(self) -> dict[str, Array]:

@@ -104,7 +104,10 @@ class SeveralLabels(Task):
         return [*map(bool, _list_classes(data))]
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        """Keep the last model's classes. A new class would give it an enormous loss, which hides the other labels."""
+        """Compare the models on the classes of the last one.
+
+        A class that it lacks would give it an enormous loss, which would hide the other labels.
+        """
         first = datasets[0]
         return replace(first, spec=replace(first.spec, label_classes=datasets[-1].spec.label_classes))
 

@@ -92,7 +92,7 @@ def describe_outputs(
 
 
 def _has_probabilities(network: Network, axis: int, from_logits: bool | None) -> bool:
-    """Return whether the outputs are known or declared to be probabilities. Refuse if they only look like them."""
+    """Return whether a network outputs probabilities. Raise ConfigError if they may equally be logits."""
     steps = {step.name: (step.operator, [*iter_references(step.args)]) for step in network.graph.steps}
     final = network.final_operator or name_final_operator(steps, network.graph.outputs[0].name)
     y = network.sample if network.sample.ndim > 1 else network.sample[:, None]

@@ -74,7 +74,7 @@ class RuntimeGraph(OperatorGraph):
             return onnxruntime.InferenceSession(vars(self)["_file"].tobytes(), options, ["CPUExecutionProvider"])
 
     def run(self, inputs: Sequence[Array], batch_size: int) -> list[Array]:
-        """Compute the outputs (N, ...) of N > 0 rows, in runs of `batch_size` rows. The last run repeats a row."""
+        """Compute the outputs (N, ...) of N > 0 rows in batches of `batch_size`, padding the last with copies."""
         rows = len(inputs[0])
         if batch_size in (0, rows):
             return self._run_once(inputs)

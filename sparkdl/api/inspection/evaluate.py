@@ -131,7 +131,7 @@ def _sum_over_examples(
 
 
 def _adapt_to_rows(metrics: MetricSet, classes: int, info: DataInfo) -> MetricSet:
-    """Prepare the metrics of a model with this number of classes for the rows that `info` describes."""
+    """Return `metrics` with the row count of the evaluation data `info`, and its labels that the model lacks."""
     labels = info.classes[classes:][:MAX_UNSEEN_CLASSES]
     return replace(metrics, rows=info.train_rows, unseen=UnseenClasses(classes, labels) if labels else None)
 

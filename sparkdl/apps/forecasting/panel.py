@@ -174,7 +174,7 @@ class Panel:
         )
 
     def drop_strays(self, steps: int) -> Panel:
-        """Return the panel without the few rows that lie very far, and more than `steps`, from the rest of a series."""
+        """Drop outliers in time: the few rows that lie very far, and over `steps` steps, from the rest of a series."""
         counts = np.bincount(self.owner)
         trimmed = np.where(counts >= MIN_CORE_ROWS + 2 * MAX_STRAYS, MAX_STRAYS, 0)
         first = self.position[self._starts + trimmed][self.owner]

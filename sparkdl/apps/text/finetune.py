@@ -82,7 +82,7 @@ def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Se
 
 
 def check_input_order(net: Layer, info: DataInfo) -> None:
-    """Raise ConfigError if a Graph's encoder would read another column than the one that its input is named after."""
+    """Raise ConfigError if a Graph's encoder would read a different column than its input's name says."""
     names = {column: name for column, (_, name) in find_column_encoders(net, info.shape).items()}
     if column := next((column for column, name in names.items() if name != column), None):
         order = [names.get(feature, feature) for feature in info.spec.features]

@@ -99,7 +99,7 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
 
 
 def _choose_sheet(first_rows: list[list[Any]], heights: Mapping[str, int], name: str) -> str:
-    """Return the first sheet, or a far longer one if the first only has notes. Raise DataError if it has a table."""
+    """Choose the first sheet, or a far longer one if the first has only notes. Raise DataError if ambiguous."""
     first, longest = next(iter(heights)), max(heights, key=heights.__getitem__)
     if heights[first] > MAX_COVER_ROWS or heights[longest] < MIN_HEIGHT_RATIO * heights[first]:
         return first

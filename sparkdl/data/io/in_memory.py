@@ -54,7 +54,10 @@ def _convert_cells(frame: Any) -> pa.Table:
 
 
 def _mixes_array_types(first: object, cells: Any) -> bool:
-    """Return whether arrays of objects stand beside others. PySpark gives an empty list of structs the type float64."""
+    """Return whether a column's cells mix object arrays and numeric arrays.
+
+    That happens because PySpark gives an empty list of structs the type float64.
+    """
     return isinstance(first, np.ndarray) and len({c.dtype.hasobject for c in cells if isinstance(c, np.ndarray)}) > 1
 
 

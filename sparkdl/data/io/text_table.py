@@ -413,7 +413,7 @@ class CsvJsonReader:
                     result.state.long_numbers |= {path for path, each in numbers if has_long_integers(each)}
 
     def _has_codes(self, name: str, texts: pa.Array) -> bool:
-        """Return whether a number would lose a value such as "007" or "12E3", and the training files had no numbers."""
+        """Return whether a column has codes such as "007" or "12E3", and had no number format in training."""
         is_open = self._cleans and name not in self._known_formats
         return is_open and bool(pc.match_substring_regex(texts, r"^(0\d+|\d+[eE]\d+)$").true_count)
 

@@ -106,7 +106,7 @@ class LabelKind(ABC):
         return stored, None
 
     def drop_marks(self, spec: DataSpec, counts: dict[Any, int]) -> DataSpec:
-        """Remove the values that mark missing labels from `counts`, in place, and return a spec that names them."""
+        """Remove missing-label sentinels, such as 255, from `counts` in place. Return a spec that ignores them."""
         return spec
 
     def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:

@@ -27,7 +27,7 @@ REMEDY = "Unpack or convert the data to Parquet or CSV"
 
 
 def has_byte_order_mark(path: str) -> bool:
-    """Return whether the driver's disk has this file, and it starts with the mark of UTF-8, which Hadoop skips."""
+    """Return whether a file is on the driver's disk and starts with a UTF-8 byte-order mark, which Hadoop skips."""
     if not os.path.isfile(path):
         return False
     with io_files.list_data_files(path, "csv")[0].open() as content:

@@ -37,7 +37,7 @@ class CopyEvidence:
     sample: RowSample = field(default_factory=lambda: RowSample(0))
 
     def add(self, packing: RowStorageSpec, x: Array, priorities: Array) -> None:
-        """Offer stored features x (N, ...) to the sample. The priorities (N,) must differ between copies."""
+        """Add features x (N, ...) to a sample that keeps the lowest `priorities` (N,), which must be distinct."""
         chosen = np.argpartition(priorities, min(SAMPLE_ROWS, len(x)) - 1)[:SAMPLE_ROWS]
         x = np.ascontiguousarray(x[chosen]).reshape(len(chosen), -1)
         if table := packing.features.table:

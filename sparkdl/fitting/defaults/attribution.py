@@ -77,7 +77,7 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
 
 
 def _flatten_spec(spec: DataSpec) -> tuple[dict[str, Any], set[str]]:
-    """Flatten the section that describes the columns."""
+    """Flatten the spec's column settings to dotted keys. Return their values, and the keys that were omitted."""
     name, section = choose_task(spec, None).get_column_section(spec)
     table, unset = _flatten_fields(section)
     values = {f"{name}.{key}": value for key, value in table.items()}

@@ -189,7 +189,7 @@ def _guess_string_kinds(
 def _guess_amounts(
     spec: DataSpec, name: str, sample: pa.Array, findings: Findings, numbers: Number | None, marks_ambiguous: bool
 ) -> Category | None:
-    """Return the kind that also reads a category's number and affix, if it has them and the model can."""
+    """Return a `Category` kind that also encodes the number in strings like "12 kg", or None if unsuitable."""
     preferred = (numbers.format if numbers else "") or "decimal-point"
     number_format: Any = choose_amounts(name, sample, spec.missing, findings, preferred)
     if not number_format or detect_text_or_sparse_vector(pa.chunked_array([sample]), spec.missing):

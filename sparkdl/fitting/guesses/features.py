@@ -137,7 +137,7 @@ def _resolve_files(
 ) -> tuple[list[ColumnProfile], dict[str, str], list[str]]:
     """Decide which path columns are read as images. Return the profiles, the reasons for skipping, and warnings.
 
-    Beside other features, image ids that repeat stay categories, such as the film's poster in a table of ratings.
+    Beside other features, image ids that repeat stay categories, such as the film ID in a table of ratings.
     """
     forms = "image paths", "image ids", "file names"
     paths, ids, names = ([c.name for c in columns if c.holds == form] for form in forms)

@@ -37,7 +37,7 @@ class Parent(NamedTuple):
         return info.spec.random_valid_fraction > 0
 
     def has_unseen_split(self, info: DataInfo) -> bool:
-        """Return whether the validation rows of a fit are new to the parent's first network and to its inputs."""
+        """Return whether this fit's validation rows are new to the parent's first network and its preprocessing."""
         old, new = self.data.spec, info.spec
         is_same = (old.features, old.key, old.weight) == (new.features, new.key, new.weight)
         has_first = self.verdict["split"] == "valid" and not self.verdict.get("is_selected")

@@ -89,7 +89,7 @@ class CategoryHistory:
         ]
 
     def drop_rare(self, info: DataInfo) -> CategoryHistory:
-        """Return the history without the values that have too few rows to be stored, unless the model has them."""
+        """Return the history without the categories that are too rare to store, unless the model knows them."""
         tables = {}
         for name, known in get_vocabularies(info).items():
             if (table := self.tables.get(name)) is not None:

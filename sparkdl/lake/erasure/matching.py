@@ -52,7 +52,7 @@ class RowMatcher:
         self._read_lake = lru_cache(2)(self._collect_lake)
 
     def find_named_rows(self, table: pa.Table) -> Array:
-        """Flag the rows in which a column that identifies people is one of the texts, and the lake has lost it."""
+        """Return a mask of the rows whose ID is one of the person's `texts`, and no longer occurs in the lake."""
         found = np.zeros(len(table), bool)
         for name, text, is_equal in self._iter_equal_cells(table):
             # A number without its column may be an amount, or the key of another person's row.
@@ -82,7 +82,7 @@ class RowMatcher:
         return sorted(found)
 
     def has_word(self, values: pa.Array | pa.ChunkedArray, texts: Collection[str]) -> bool:
-        """Return whether strings have one of the texts as a word. Short numbers would match dates and amounts."""
+        """Return whether a string has one of `texts` as a word. Short numbers are ignored, as they match dates."""
         words = [text for text in texts if not text.isdigit() or len(text) > MAX_DATE_DIGITS]
         pattern = "|".join(rf"(^|[^\pL\pN{'.' * text.isdigit()}]){re.escape(text)}($|[^\pL\pN])" for text in words)
         return bool(words and pc.any(pc.match_substring_regex(values, pattern, ignore_case=True)).as_py())

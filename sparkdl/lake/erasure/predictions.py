@@ -124,7 +124,7 @@ def _list_drafts(location: Location) -> list[str]:
 
 
 def _lacks_owners(requests: pa.Table, join: EventJoin) -> bool:
-    """Return whether a logged request has events but not their key, so that no mask can find it."""
+    """Return whether a logged request has events but not their key column, so that its person is unknown."""
     if join.column not in requests.column_names:
         return False
     rows = requests.filter(pc.match_substring(requests[join.column].cast(pa.string()), "{"))
@@ -255,7 +255,7 @@ class _Search:
                 self._left[IN_COLUMNS.format(", ".join(columns))].append(name)
 
     def _is_loss(self, matcher: RowMatcher, value: str | None, unmatched: Collection[Array | None]) -> bool:
-        """Return whether the stored rows are a learned partition's, and the unmatched ones are what it has lost."""
+        """Return whether the `unmatched` predictions are exactly the rows deleted from a learned partition."""
         flags = [each for each in unmatched if each is not None]
         # A query may have lost the rows to a filter.
         if not self._is_writable or self._lake.sql or len(flags) < len(unmatched) or not any(map(np.any, flags)):

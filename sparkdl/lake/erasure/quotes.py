@@ -63,7 +63,7 @@ def collect_categories(registry: Registry, versions: Collection[str], column: st
 
 
 def is_meant(column: str, name: str) -> bool:
-    """Return whether a mask's column, or "" for any, means `name`, which may be a summary such as "a (latest b)"."""
+    """Return whether a mask's `column` ("" for any) matches `name`, which may be a summary like "a (latest b)"."""
     parts = re.split(r" \((?:latest )?", name.lower().removesuffix(")"))
     return column in ("", name.lower(), ".".join(parts), *parts)
 

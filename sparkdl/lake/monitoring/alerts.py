@@ -264,7 +264,7 @@ class _Assessment:
         return "metric", f"{found}, instead of about {format_number(center)}."
 
     def _check_decline(self) -> Finding | None:
-        """Compare the metric with the holdout at promotion: alone, and pooled with the version's latest partitions."""
+        """Check if the metric is worse than at promotion, in this partition and pooled with the latest ones."""
         m = self.now.measurement
         if m.slice or m.realized is None or m.metric is None or self.facts.held_out is None or self.facts.is_stand_in:
             return None

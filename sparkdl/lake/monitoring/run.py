@@ -85,7 +85,7 @@ class MonitorState:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> MonitorState:
-        """Restore the result of `to_json`. A partition whose drift may be false is no longer current."""
+        """Restore the result of `to_json`. Partitions whose drift may be due to missing values become outdated."""
         measurements, before = ([*map(Measurement.from_json, data[name])] for name in ("measurements", "before"))
         versions = {name: VersionFacts(*facts) for name, facts in data["versions"].items()}
         digests = dict(data["digests"])

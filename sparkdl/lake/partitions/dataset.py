@@ -276,7 +276,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._source.close()
 
     def _choose_splits(self, manifest: Manifest) -> dict[str, Split]:
-        """Return the widest split that each partition may have. That of a learned partition can only narrow."""
+        """Return the largest holdout that each partition may have. That of a learned partition can only shrink."""
         spec = self._config.data.spec
         if not (self._config.evaluation.holdout_fraction or self._config.window.replay):
             return {}
@@ -314,7 +314,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         return sized
 
     def _check_unit_of_gap(self, rows: DataFrame) -> None:
-        """Raise ConfigError if `lake.label_delay` would take the gap of a numeric `valid_time` for days."""
+        """Raise ConfigError if `data.valid_gap` is in a numeric column's unit, but would become a delay in days."""
         spec = self._config.data.spec
         if not spec.valid_gap or self._lake.type == "int" or "lake.label_delay" in self._config.given:
             return
@@ -439,7 +439,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     def _select_appended_partitions(
         self, manifest: Manifest, trained: Manifest, grown: Mapping[str, str]
     ) -> dict[str, str]:
-        """Return the items of `grown`, a map from partitions to learned fingerprints, that have lost no row."""
+        """Return the entries of `grown`, a map from partitions to learned fingerprints, that only gained rows."""
         states = {p.value: (p.value, p.digest, grown[p.value]) for p in manifest.partitions if p.value in grown}
         if unknown := {value: grown[value] for value, state in states.items() if state not in self._appends}:
             source = self._source

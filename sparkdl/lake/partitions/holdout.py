@@ -108,7 +108,7 @@ def build_sample_filter(fraction: float, salt: str) -> Column:
 
 
 def include_first_key(df: DataFrame) -> float | None:
-    """Return the fraction that holds out one key of a result of `add_draws`, or None if it has no second key."""
+    """Return the holdout fraction that selects only the key with the lowest `DRAW`, or None for a single key."""
     ((lowest, highest),) = df.agg(F.min(DRAW), F.max(DRAW)).collect()
     return None if lowest == highest else float(lowest) + 0.5 / RESOLUTION
 

@@ -55,7 +55,7 @@ class Damage:
         return new - old - self.margin > self._compute_limit(old, self.total.rows, tolerance, noise_factor)
 
     def is_large_elsewhere(self, partitions: Sequence[MetricComparison]) -> bool:
-        """Return whether the loss is large without the partition that gains most, whose errors can hide it."""
+        """Return whether the candidate is far worse than production, apart from the partition where it gains most."""
         others = sorted(partitions, key=lambda part: part.rows * operator.sub(*self._to_errors(part)))[1:]
         if not (rows := sum(part.rows for part in others)):
             return False
@@ -64,7 +64,7 @@ class Damage:
         return replace(self, total=MetricComparison(rows, new, old)).is_large(noise_factor=PARTITION_NOISE)
 
     def is_confirmed(self, partitions: Sequence[MetricComparison], *, needs_gain: bool = False) -> bool:
-        """Return whether the candidate keeps up with production, or clearly beats it, on the last two `partitions`."""
+        """Return whether the candidate matches production (beats it if `needs_gain`) on the last two `partitions`."""
         limit = -TOLERANCE if needs_gain else TOLERANCE
         errors = map(self._to_errors, partitions[-2:])
         return len(partitions) > 1 and all(new - old - self.margin <= limit * abs(old) for new, old in errors)

@@ -297,7 +297,10 @@ def choose_metric(model: TrainedModel, config: PromotionRulesConfig, others: Seq
 
 
 def keep_average(config: Config, production: Version, model: TrainedModel) -> Config:
-    """Name the average of a plain "f1", "precision" or "recall", if the registry's limits were chosen for one."""
+    """Return `config` with an explicit average for "f1", "precision" or "recall", if the registry needs one.
+
+    It does if its earlier versions were compared by the average over all classes, for which its limits were chosen.
+    """
     metric = config.evaluation.metric
     if not (production.about.get(AVERAGES) and isinstance(metric, PerClassMetric) and metric.average == "auto"):
         return config

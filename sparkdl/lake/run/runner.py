@@ -316,7 +316,7 @@ class RetrainRun:
         return entries
 
     def _iter_unsampled_holds(self) -> Iterator[Partition]:
-        """Yield the held partitions that a version has learned without storing a sketch."""
+        """Yield the quarantined partitions that a version has learned, and whose entries lack a row sketch."""
         for entry in self._status.quarantine:
             if entry.version and not entry.sketch:
                 try:

@@ -249,7 +249,7 @@ class Quarantine:
 
 
 def _parse_finding(reason: str) -> tuple[str, float]:
-    """Return a stored reason's kind, which is the part before a colon without figures, and its factor or 1."""
+    """Parse a quarantine reason into its kind (the text before a colon, without numbers) and its factor or 1."""
     found = re.search(r" are (\d[\d.,e+]*) times (\w+) than usual$", reason)
     factor = float(found[1].replace(",", "")) ** (1 if found[2] == "larger" else -1) if found else 1.0
     return re.sub(r" -?[\d.,]+", "", reason.partition(":")[0]), factor

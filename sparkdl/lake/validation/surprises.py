@@ -114,7 +114,7 @@ class SurpriseFinder:
         return _Sample(len(rows), columns, _score(self.model, rows) if self.model else None)
 
     def _iter_reasons(self, new: _Sample, usual: Sequence[_Sample], unseen: Sequence[_Scored]) -> Iterator[str]:
-        """Yield a partition's findings. The registry stores them, so they quote none of its values."""
+        """Yield a description of each anomaly in a partition. The registry stores them, so they quote no values."""
         for name in (name for name in new.columns if name not in self.spec.label_columns):
             values = new.columns[name]
             others = [sample.columns[name] for sample in usual]

@@ -168,7 +168,7 @@ class OperatorGraph(Layer):
 
     @cached_property
     def _index_interpreters(self) -> list[tuple[Interpreter, list[str]]]:
-        """The interpreter of the computed indices with the names of its results, with and without the arithmetic."""
+        """The interpreters of the embedding indices, with and without the arithmetic, and their result names."""
         tables = self.list_computed_lookups()
         own = self.training_steps or self.steps
         interpreters = []

@@ -169,7 +169,7 @@ def keep_output(model: Any, output: str | int) -> None:
 
 
 def widen_scalars(model: Any) -> None:
-    """Turn an only input and the outputs of shape (N,) into columns (N, 1), as for a PyTorch module, in place."""
+    """Reshape an ONNX model's outputs of shape (N,) to (N, 1) in place, and likewise a single input."""
     onnx = require_onnx_package()
     if [*list_inputs(model).values()] == [()]:
         x = model.graph.input[0]

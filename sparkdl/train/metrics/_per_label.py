@@ -59,7 +59,7 @@ class LabelMean(Metric):
         return any(sums[0] and metric.is_informative(sums[1:]) for _, metric, sums in self._split(acc))
 
     def _split(self, acc: Array) -> Iterator[tuple[Head, Metric, Array]]:
-        """Yield each label with its metric and its sums, of which the first is the sample weight."""
+        """Yield each label's `Head`, its metric, and its part of the sums `acc`, starting with the total weight."""
         for head in self.heads:
             size = self._count_sums(head)
             yield head, resolve_average(self.metric, head.classes), acc[:size]

@@ -372,7 +372,7 @@ class MetricSet:
                 self._update_metric(metric, sums, column, z[seen], p[seen], true[seen], weights[seen])
 
     def _apply_threshold(self, metric: Metric, pred: Array, y: Array) -> tuple[Array, Array]:
-        """Return the predictions and the targets for a metric. One that compares labels gets one-hot decisions."""
+        """Return a metric's predictions and targets. A label-based metric gets thresholded, one-hot predictions."""
         if self.threshold is None or not (_takes_classes(metric) or getattr(metric, "takes_decisions", False)):
             return pred, y
         decisions = self.threshold.decide(pred)

@@ -225,7 +225,7 @@ class Text(PretrainedKind):
             problems.truncated[f"column {name!r} is truncated to fit the model's max_length of {limit}."] += rows
 
     def _check_cuts(self, name: str, notices: Mapping[str, int], rows: int) -> None:
-        """Raise DataError if the `notices` of `rows` rows show that an omitted `max_length` halves most texts."""
+        """Raise DataError if `max_length` is omitted, and most of the `rows` texts would lose over half their text."""
         if self.encoder and not self.max_length and 2 * (count := notices.get(HALVED.format(name), 0)) > rows:
             key = "model" if self.head else f"data.columns.{name}"
             raise DataError(

@@ -101,7 +101,7 @@ def add_step_values(imported: Any, fit_spec: FitSpec) -> FitSpec:
 
 
 def count_last_epoch(model: Model, params: Array, fit_spec: FitSpec, epochs: int) -> Array:
-    """Return the parameters with the counters after `epochs` whole epochs, if the module predicts with counters."""
+    """Set the counter buffers in a copy of `params` as after `epochs` epochs, if the module predicts with them."""
     table = fit_spec.step_values
     if table is None or len(table) <= max(epochs, fit_spec.training.epochs):
         return params

@@ -137,7 +137,7 @@ def _count_parts(training: Training, workers: int, rows: int) -> int:
 
 
 def _list_wrong_buffers(module: Any) -> list[str]:
-    """List the buffers whose changes from the parts of a minibatch do not combine to that from the whole."""
+    """List the buffers whose updates on the parts of a minibatch do not combine to the update on all of it."""
     integers = {v.name for v in module.graph.variables if not v.dtype.startswith(("float", "double"))}
     return [n for n, error in module.differences.buffers.items() if error > MAX_DIFFERENCE * (n not in integers)]
 

@@ -46,7 +46,7 @@ class _SystemCallReached(BaseException):
 
 
 class _Code(NamedTuple):
-    """The names that some methods read and assign, and the global and class variables with the names that they read."""
+    """The names that some methods read and assign, and the values of the global and class variables they read."""
 
     read: set[str]
     assigned: set[str]
@@ -128,7 +128,7 @@ def _stop_at_system_calls() -> Iterator[None]:
                 raise _SystemCallReached
 
     def renew(*_: Any) -> Any:
-        """Install `check` again. Python removes it when it raises, but an `except:` or a `finally:` still runs."""
+        """Reinstall the profile function `check`. Python removes it when it raises, but handlers still run."""
         if is_active:
             sys.setprofile(check)
         return renew

@@ -293,7 +293,7 @@ class TrainingStep:
             )
 
     def _check_predictions(self, form: Form, columns: Columns, labels: Any) -> None:
-        """Find out whether the predictions depend on the counters. Raise ValueError if the table misses how they do."""
+        """Detect if predictions depend on Lightning's counters. Raise ValueError if the graph cannot follow that."""
         assert self.table is not None
         seen = []
         for counters in (form.counters, *(Counters(n, n, n) for n in (0, 1, LATE_STEP))):
