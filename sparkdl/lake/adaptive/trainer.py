@@ -117,7 +117,7 @@ class AdaptiveTrainer:
             KeyboardInterrupt: If Ctrl-C stopped the training. See `fit` for other errors.
         """
         candidate = self._train(selection)
-        self._phases.begin("evaluate", "comparing the versions")
+        self._phases.begin("evaluate", "evaluating the new version")
         rules = self._config.evaluation
         if not is_given(self._config, "evaluation.confidence"):
             rules = replace(rules, confidence=SAFETY_CONFIDENCE)
@@ -256,7 +256,7 @@ class AdaptiveTrainer:
     ) -> AdaptedModel:
         """Train the networks briefly on the remembered partitions. `prefix` names the checkpoints."""
         # An update's verdict would describe one of several networks on its training rows. The run evaluates the result.
-        self._phases.begin("train", "updating the model", shows_verdicts=False)
+        self._phases.begin("train", "updating the model with recent partitions", shows_verdicts=False)
         updater = Updater(
             self._config,
             rows.train,

@@ -403,7 +403,7 @@ class RetrainRun:
             window=selection.window,
             _read_history=partial(selection.read_history, self.lake) if selection.rewritten else None,
         )
-        self.phases.begin("evaluate", "comparing the versions")
+        self.phases.begin("evaluate", "evaluating the new version")
         model = heir.apply(trained.model, rows.holdout)
         return trained._replace(model=model), evaluate_candidate(
             model, production, rows.holdout, rows.older, config.evaluation, history=rows.train
