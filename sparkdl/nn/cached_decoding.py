@@ -13,7 +13,7 @@ from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.nn._autodiff.passes import iter_parameters
-from sparkdl.nn.generation import CACHE_GROWTH, CACHE_VALUES, iter_batches
+from sparkdl.nn.generation import CACHE_GROWTH, CACHE_VALUES, MAX_ROWS
 from sparkdl.nn.layer import Ctx, Params
 from sparkdl.nn.layers.encoder_decoder import CrossAttentionPass, EncoderDecoder
 from sparkdl.nn.layers.packed_attention import bucket_relative_distances
@@ -63,7 +63,12 @@ def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1
     p = _prepare_products(net, p, packs=len(sources) >= MIN_PACKING_ROWS)
     # Each step reads all weights, so a larger model needs more rows to be efficient.
     capacity = max(CACHE_VALUES, sum(inputs * outputs for inputs, outputs in net.dense_weight_shapes.values()))
-    for rows in iter_batches(net, net.encoder._count_tokens(sources) + (beams - 1) * CACHE_GROWTH, capacity):
+    slots = net.encoder._count_tokens(sources) + beams * CACHE_GROWTH
+    order = np.argsort(slots, kind="stable")
+    shares = np.cumsum(np.maximum(2 * net.depth * net.heads * net.head_size * slots[order] / capacity, 1 / MAX_ROWS))
+    batch_of = np.ceil(shares / shares[-1:] * np.ceil(shares[-1:]))  # of equal size, since a small batch is slow
+    for batch in np.unique(batch_of):
+        rows = order[batch_of == batch]
         yield rows, _encode(net, p, sources[rows])
 
 

@@ -42,7 +42,7 @@ def generate_tokens(
     rngs = create_generators(prompts, seed, copies) if temperature else [None] * len(prompts)
     lengths = np.array(list(map(len, prompts)), np.intp)
     answers: list[list[int]] = [[] for _ in prompts]
-    for active in iter_batches(net, lengths, CACHE_VALUES):
+    for active in _iter_batches(net, lengths):
         logits, cache = _read_prompts(net, p, [prompts[i] for i in active])
         for step in range(limit):
             for index, z in zip(active, logits, strict=True):
@@ -67,12 +67,12 @@ def create_generators(prompts: Sequence[Sequence[int]], seed: int, copies: Seque
     return rngs
 
 
-def iter_batches(net: TextDecoder, lengths: Array, capacity: int) -> Iterator[Array]:
+def _iter_batches(net: TextDecoder, lengths: Array) -> Iterator[Array]:
     """Yield the indices of each batch by increasing length. The longest prompt decides how many rows fit the cache."""
     order = np.argsort(lengths, kind="stable")
     while len(order):
         row_values = 2 * net.depth * net.key_heads * net.head_size * (lengths[order[-1]] + CACHE_GROWTH)
-        batches = -(-len(order) // np.clip(capacity // row_values, 1, MAX_ROWS))
+        batches = -(-len(order) // np.clip(CACHE_VALUES // row_values, 1, MAX_ROWS))
         order, batch = np.split(order, [len(order) - len(order) // batches])
         yield batch
 
