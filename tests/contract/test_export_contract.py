@@ -101,7 +101,7 @@ def check_language_model(family, adapter_only, folder):
     )
     if adapter_only:  # as the export's warning says
         module = peft.AutoPeftModelForCausalLM.from_pretrained(out, dtype="float32")
-        module.generation_config = transformers.GenerationConfig.from_pretrained(out)
+        module.get_base_model().generation_config = transformers.GenerationConfig.from_pretrained(out)
     else:
         module = transformers.AutoModelForCausalLM.from_pretrained(out)
     chats = [[{"role": "user", "content": prompt}] for prompt in CHATS["prompt"].to_pylist()]

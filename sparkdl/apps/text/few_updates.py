@@ -81,7 +81,7 @@ class AdapterRecipe(Recipe):
             return None
         samples = rows * min(apply_default(given.epochs, self.default_epochs), self.default_epochs)
         growth = max(rows / GROWTH_ROWS, 1.0) ** (1 / 3)
-        largest = 1 << int(math.log2(samples / (self.larger_batch_updates * growth)))
+        largest = 1 << int(math.log2(max(samples / (self.larger_batch_updates * growth), 1)))
         if samples >= self.min_updates * growth * self.min_batch:
             largest = max(largest, self.min_batch)
         batch_size = apply_default(given.batch_size, min(largest, MAX_BATCH))

@@ -73,7 +73,8 @@ def _save_language_model(
         inform(
             log,
             "PEFT takes the dtype and the generation settings from the base model. For this model's answers, load the "
-            'adapter with dtype="float32", and pass generation_config=GenerationConfig.from_pretrained(%r) to generate',
+            'adapter with dtype="float32", and set module.get_base_model().generation_config = '
+            "GenerationConfig.from_pretrained(%r)",
             path,
         )
         return

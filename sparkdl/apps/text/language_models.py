@@ -24,7 +24,7 @@ from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_default
 from sparkdl.apps.text.generation import GENERATION, find_decoder, get_chat_kind, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.data import DataInfo, ShardHandle
+from sparkdl.data import Chat, DataInfo, ShardHandle
 from sparkdl.data.conventions.chats import awaits_answer, parse_chat
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
@@ -49,6 +49,7 @@ BATCH = 16
 UPDATES = 100  # which few rows approach by more epochs
 MAX_EPOCHS = 3
 RATES = Rates(lora=2e-3, scales_lora=True)
+T5_RATES = Rates(lora=4e-3, full=1e-3, scales_lora=True)  # its weights are about ten times the usual size
 MUON_RATES = Rates(lora=0.014, scales_lora=True)
 PASS_TOKENS = 0.85 * CHUNK_TOKENS  # a pass of several chunks would compute all but the first twice
 VERDICT_ROWS = 64
@@ -108,7 +109,11 @@ class LanguageModelRecipe(AdapterRecipe):
         if training.int8 is None and get_chat_kind(info.spec).tune == "lora" and training.precision != "bfloat16":
             training = replace(training, int8=has_int8_kernel(training.dtype))
         net = build_named_model(info, info.shape, 1)
-        return fill_finetuning_defaults(net, info, given._replace(training=training), RATES)
+        return fill_finetuning_defaults(net, info, given._replace(training=training), self.choose_rates(info))
+
+    def choose_rates(self, info: DataInfo) -> Rates:
+        """Return AdamW's learning rates."""
+        return RATES
 
     def choose_muon_rates(self, info: DataInfo, origin: Origin) -> Rates:
         return MUON_RATES
@@ -130,6 +135,24 @@ class LanguageModelRecipe(AdapterRecipe):
         self, spec: DataSpec, loss: nn.Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
         return "val_loss", None
+
+
+class EncoderDecoderRecipe(LanguageModelRecipe):
+    """Trains T5 or BART. Muon updates the adapters also in small batches, where it needs fewer rows than AdamW."""
+
+    min_updates = 1
+    min_batch = BATCH
+
+    def choose_rates(self, info: DataInfo) -> Rates:
+        model_type = get_chat_kind(info.spec).get_encoder().configs["config.json"]["model_type"]
+        return T5_RATES if model_type in ("t5", "mt5") else RATES
+
+
+def choose_answer_recipe(info: DataInfo) -> LanguageModelRecipe:
+    """Return the recipe of a model that generates text."""
+    kind = get_chat_kind(info.spec)
+    writes_from_text = isinstance(kind, Chat) and kind.get_encoder().is_encoder_decoder
+    return EncoderDecoderRecipe() if writes_from_text else LanguageModelRecipe()
 
 
 class _UntunedComparison(Finisher):

@@ -14,7 +14,7 @@ from sparkdl.apps.text._shown_example import format_training_row
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetune import MANY_CLASSES, select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import EPOCHS, Rates, fill_finetuning_defaults
-from sparkdl.apps.text.language_models import LanguageModelRecipe, choose_prompt_format
+from sparkdl.apps.text.language_models import choose_answer_recipe, choose_prompt_format
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
@@ -96,7 +96,7 @@ class NamedModelRecipe(AdapterRecipe):
         return choose_prompt_format(spec, source) if has_prompts and known is None else spec
 
     def specialize(self, info: DataInfo, loss: Loss | None) -> Recipe:
-        return LanguageModelRecipe() if info.spec.has_answers else self
+        return choose_answer_recipe(info) if info.spec.has_answers else self
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         kind = list_pretrained_features(info)[0].kind
