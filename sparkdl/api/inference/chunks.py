@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from numbers import Integral
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
+from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
     from sparkdl.pretrained.chat import ChatFormat
 
+T5_LENGTH = 512  # of its training texts; relative positions would allow longer ones
 WINDOW = pa.struct([("chunk", pa.large_string()), ("start", pa.int64()), ("end", pa.int64())])
 
 
@@ -51,7 +53,7 @@ class Chunker:
 
     def chunk(self, data: Any) -> Any:
         """Return the windows as a Spark or pandas DataFrame if `data` is one, and otherwise as an Arrow table."""
-        data = convert_frame(data)
+        data = convert_dicts_to_dataframe(data) if isinstance(data, Mapping) else convert_frame(data)
         if is_spark_frame(data):
             return self.chunk_on_spark(data)
         if is_instance(data, "pandas", "DataFrame"):
@@ -142,6 +144,8 @@ def create_model_chunker(model: TrainedModel, column: str, overlap: int, max_len
     default = limit = cast(Tokenizer, encoder.processor).max_length
     if isinstance(kind := model.data.spec.columns[name], Chat) and not encoder.is_encoder_decoder:
         default = min(limit, max(encoder.net.positions - kind.max_new_tokens, limit // 2))
+    elif isinstance(kind, Chat) and not (kind.max_length or encoder.net.learned_positions):
+        default = min(limit, T5_LENGTH)
     for layer, _ in iter_layers(model.model.net, model.model.in_shape):
         if isinstance(layer, PairEncoder):  # which never truncates a text that has at most half of the tokens
             default = (limit - layer.separators) // 2 + 1

@@ -28,7 +28,7 @@ def model():
 
 
 def split(model, text, **options):
-    return model.chunk(pa.table({"body": [text]}), "body", **options)["chunk"].to_pylist()
+    return model.chunk({"body": [text]}, "body", **options)["chunk"].tolist()
 
 
 @pytest.mark.parametrize("overlap", [0, 3, 15])
