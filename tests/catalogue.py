@@ -228,6 +228,15 @@ def _prompts_and_answers(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
     return rng.integers(1, 5, shape) * signs[np.arange(shape[0]) % len(signs)]
 
 
+def _spectrograms(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    """Return sounds of 1 to 3 tokens, followed by padding."""
+    return rng.normal(size=shape) * (np.arange(shape[1]) < 2 + 2 * (np.arange(shape[0]) % 3)[:, None])[..., None]
+
+
+def _spoken_answers(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    return np.column_stack([rng.normal(size=(shape[0], 8)), _prompts_and_answers(rng, (shape[0], 6))])
+
+
 def _distributions(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.dirichlet(np.ones(4), rows)
 
@@ -376,9 +385,17 @@ _T5 = nn.EncoderDecoder(
 _BART = nn.EncoderDecoder(
     encoder=replace(_TOKEN_ENCODER, dropout=0.2),
     **_CROSS | {"positions": 6, "first_position": 2, "learned_positions": True, "start_token": 1},
-    pre_norm=False, gated=False, bias=True, lora_rank=1, dropout=0.2,
+    pre_norm=False,
+    gated=False,
+    bias=True,
+    lora_rank=1,
+    dropout=0.2,
 )
 _POOLER = nn.EncoderDecoderPooler(encoder=_TOKEN_ENCODER, positions=4, causal=True, pooling="lasttoken", **_CROSS)
+_AUDIO = nn.AudioEncoder(bands=2, positions=66, **_ENCODER)
+_WHISPER = nn.SpeechDecoder(
+    encoder=replace(_AUDIO, positions=2, pooling="none", padding_stride=1), positions=6, **_CROSS
+)
 _BLOCK_OPTIONS = {
     "modernbert": {"pre_norm": True, "embedding_norm": True, "norm": "layer_without_bias", "bias": False, "gated": True}
     | {"learned_positions": False, "windows": (0, 2), "rotary_bases": (100.0, 10.0)},
@@ -605,6 +622,9 @@ LAYERS = [
     LayerCase("text_decoder", _DECODER, (5,), _chats, discrete=True),
     LayerCase("encoder_decoder-t5", _T5, (6,), _prompts_and_answers, discrete=True),
     LayerCase("encoder_decoder-bart", _BART, (6,), _prompts_and_answers, discrete=True),
+    LayerCase("audio_encoder", _AUDIO, (12, 2), _spectrograms, discrete=True),
+    LayerCase("audio_encoder-stride", replace(_AUDIO, padding_stride=2), (132, 2), _spectrograms, discrete=True),
+    LayerCase("speech_decoder", _WHISPER, (14,), _spoken_answers, discrete=True),
     LayerCase("encoder_decoder_pooler", _POOLER, (4,), _indices, discrete=True),
     LayerCase(
         "text_decoder-qwen",

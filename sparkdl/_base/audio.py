@@ -68,8 +68,9 @@ def measure_seconds(recording: Recording) -> float:
 
 
 def _import_libraries() -> tuple[Any, Any]:
-    with require_package("'sparkdl[audio]'", "Decoding audio"):
+    with require_package("soundfile", "Decoding audio"):
         import soundfile
+    with require_package("soxr", "Resampling audio"):
         import soxr
     return soundfile, soxr
 

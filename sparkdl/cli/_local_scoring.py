@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import os
 import uuid
 from collections import Counter
@@ -24,7 +25,8 @@ from sparkdl.compiled.dispatch import iterate_with_numpy
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
 from sparkdl.data.names import select_sources
-from sparkdl.data.row_cost import COPY
+from sparkdl.data.row_cost import COPY, SECOND_CHARS, RowCost
+from sparkdl.data.tabular.kinds.audio import measure_recordings
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
 from sparkdl.storage.files import LocalFiles, list_folder
 
@@ -39,14 +41,14 @@ Results = Generator[tuple[pa.RecordBatch, pa.StructArray]]  # input batches with
 @contextmanager
 def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, output: str) -> Iterator[Results]:
     """Yield an iterator of (input batch, predictions). On success, delete the predictions stored for resuming."""
-    rows = sum(batch.num_rows for batch in files.batches()) if job and scorer.row_cost.is_expensive else 0
-    progress = _open_progress(job, output, scorer) if job and rows >= MIN_ROWS else None
+    rows, short_rows = _count_rows(scorer.row_cost, files) if job and scorer.row_cost.is_expensive else (0, 0.0)
+    progress = _open_progress(job, output, scorer) if job and short_rows >= MIN_ROWS else None
     if progress is None:
         is_small, batches = read_ahead(files.batches(), find_row_limit(scorer))
         results = _score_batches(scorer, batches)
         yield iterate_with_numpy(results) if is_small else results
         return
-    size = min(max(rows // LEAST_PARTS, PART_ROWS), MAX_PART_ROWS)
+    size = math.ceil(min(max(short_rows // LEAST_PARTS, PART_ROWS), MAX_PART_ROWS) * rows / short_rows)
 
     def read_parts() -> Iterator[pa.RecordBatch]:
         parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
@@ -55,6 +57,16 @@ def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, outp
     with closing(_continue_scoring(scorer, read_parts, rows, progress)) as results:
         yield results
     progress.delete()
+
+
+def _count_rows(cost: RowCost, files: FileDataset) -> tuple[int, float]:
+    """Return the number of rows, and their `RowCost.count_short_rows`."""
+    rows = chars = 0
+    for batch in files.batches():
+        rows += batch.num_rows
+        for name in select_sources(batch.schema.names, list(cost.text_chars)) if cost.is_audio else ():
+            chars += SECOND_CHARS * measure_recordings(batch[name]).sum()
+    return rows, cost.count_short_rows(rows, chars + cost.fixed_chars * rows)
 
 
 def _open_progress(job: ScoringJob, output: str, scorer: Scorer) -> Progress | None:

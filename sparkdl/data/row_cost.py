@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import Chat
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.kinds.pretrained import PretrainedKind, select_pretrained
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 
 if TYPE_CHECKING:
@@ -20,6 +20,9 @@ EXPENSIVE_OPERATIONS = 5e7  # about a millisecond, beside which a shuffle of the
 TOKEN_CHARS = 4
 SHORT_TEXT_TOKENS = 8  # of the string that a size estimate assumes
 SPECIAL_TOKENS = 2
+SECOND_CHARS = 10  # that a second of audio counts as
+WINDOW_CHARS = 30 * SECOND_CHARS
+TRANSCRIPT_CHARS = 100  # added to each transcribed recording, because even a short one fills a window
 ANSWER_TOKENS = 64  # assumed length of a generated answer
 
 
@@ -30,10 +33,11 @@ class RowCost:
     Attributes:
         operations: The operation count of all networks for one row, with texts of `SHORT_TEXT_TOKENS` tokens.
         is_pretrained: Whether the row passes through a pretrained model.
-        decodes_image: Whether the row has an image file.
+        decodes_image: Whether the row has an image or an audio file.
         text_chars: The maximum number of characters that a pretrained model reads, by text column.
         fixed_chars: The cost that does not depend on the texts, such as that of an answer, in characters.
         is_sampled: Whether generation samples its answers, so that duplicate rows must be numbered in `COPY`.
+        is_audio: Whether the columns in `text_chars` hold recordings, whose seconds count as `SECOND_CHARS` characters.
     """
 
     operations: float
@@ -42,19 +46,28 @@ class RowCost:
     text_chars: Mapping[str, float] = field(default_factory=dict)
     fixed_chars: int = TOKEN_CHARS * SPECIAL_TOKENS
     is_sampled: bool = False
+    is_audio: bool = False
 
     @property
     def is_expensive(self) -> bool:
         """Whether scoring takes so much longer than reading that further shuffles and passes are worthwhile."""
         return self.is_pretrained or self.operations >= EXPENSIVE_OPERATIONS
 
+    @property
+    def short_chars(self) -> int:
+        """The cost in characters of the row that takes `operations`."""
+        return self.fixed_chars + TOKEN_CHARS * SHORT_TEXT_TOKENS
+
     def estimate_operations(self, rows: int, chars: float) -> float:
         """Estimate the operation count for scoring `rows` rows.
 
         `chars` is the total length of their texts, plus `fixed_chars` for each row.
         """
-        short_chars = self.fixed_chars + TOKEN_CHARS * SHORT_TEXT_TOKENS
-        return self.operations * (chars / short_chars if self.text_chars else rows)
+        return self.operations * (chars / self.short_chars if self.text_chars else rows)
+
+    def count_short_rows(self, rows: int, chars: float) -> float:
+        """Return the row count by which work is divided and kept. A long recording counts as many short ones."""
+        return max(rows, chars / self.short_chars) if self.is_audio else rows
 
     def rename(self, sources: Mapping[str, str]) -> RowCost:
         """Return a copy with renamed text columns. `sources` maps each old name to the new one."""
@@ -73,6 +86,8 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
         return RowCost(network_operations, decodes_image=spec.image != "none")
     frozen = [encoder for encoder in encoders.values() if encoder.weights]
     operations = network_operations + sum(each.net.estimate_cost(each.in_shape).work for each in frozen)
+    if sounds := {name: kind for name, kind in kinds.items() if kind.modality == "audio"}:
+        return _weigh_recordings(operations, sounds, spec.has_answers)
     chat = next((kind for kind in kinds.values() if isinstance(kind, Chat)), None)
     answer_tokens = 0 if chat is None else min(chat.max_new_tokens, ANSWER_TOKENS)
     if chat is not None and chat.is_loaded and chat.get_encoder().is_encoder_decoder:
@@ -84,9 +99,20 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
     return replace(cost, text_chars=texts, is_sampled=chat is not None and chat.temperature > 0)
 
 
+def _weigh_recordings(operations: float, kinds: Mapping[str, PretrainedKind], transcribes: bool) -> RowCost:
+    """Build the `RowCost` of columns of recordings, from the `operations` of a whole window."""
+    limits = {
+        name: WINDOW_CHARS if kind.is_fine_tuned and not transcribes else math.inf for name, kind in kinds.items()
+    }
+    cost = RowCost(operations, is_pretrained=True, decodes_image=True, text_chars=limits, is_audio=True)
+    if transcribes:
+        return replace(cost, fixed_chars=TRANSCRIPT_CHARS)
+    return replace(cost, operations=operations * cost.short_chars / WINDOW_CHARS)
+
+
 def _weigh_texts(operations: float, encoders: Mapping[str, Encoder], answer_tokens: int = 0) -> RowCost:
     """Build the `RowCost` of pretrained encoders, scaling their `operations` from maximum-length to short texts."""
-    if not encoders or any(encoder.modality == "image" for encoder in encoders.values()):
+    if not encoders or any(encoder.modality in ("image", "audio") for encoder in encoders.values()):
         return RowCost(operations, is_pretrained=True, decodes_image=True)
     tokens = {name: encoder.in_shape[0] for name, encoder in encoders.items()}
     fixed_tokens = SPECIAL_TOKENS + answer_tokens

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import posixpath
@@ -28,9 +29,10 @@ from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.data.spark.columns import find_columns, quote_column
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from sparkdl.data.tabular.kinds.audio import open_recording
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import describe_image_value, load_image_value
-from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, ModelFormatError, reraise_as
 from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import SetParamsMixin
 from sparkdl.ml.persistence import StageReader, StageWriter
@@ -42,6 +44,7 @@ ENCODER_FILE = "encoder.safetensors"
 CHECKSUM_FILE = "checksum.json"
 LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8", "prompt")
 INPUT_TYPES = {"text": "a string column", "image": "a column of bytes, paths, {bytes, path} or Spark images"}
+INPUT_TYPES["audio"] = "a column of bytes, paths or {bytes, path}"
 
 
 class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, MLWritable, MLReadable[Any]):
@@ -128,7 +131,7 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
         column = quote_column(own) if isinstance(own := found[source], str) else own
         encoder = self._load_encoder()
         actual = dataset.select(column).schema[0].dataType
-        if not (_holds_images(actual) if encoder.modality == "image" else isinstance(actual, T.StringType)):
+        if not (isinstance(actual, T.StringType) if encoder.modality == "text" else _holds_images(actual)):
             raise DataError(
                 f"The {encoder.modality} encoder {encoder.name!r} takes {INPUT_TYPES[encoder.modality]}, but "
                 f"{source!r} is {actual.simpleString()}."
@@ -158,6 +161,12 @@ def _load_image(value: Any) -> Any:
         raise DataError(f"The image {describe_image_value(value)} cannot be read: {e}.") from e
 
 
+def _load_recording(value: Any) -> Any:
+    """Return the file content of a recording in any of its forms, or None for a missing one."""
+    with reraise_as(DataError, "A recording cannot be read", ValueError), open_recording(value) as recording:
+        return recording.read() if isinstance(recording, io.IOBase) else recording or None
+
+
 def _encode_batches(
     broadcast_encoder: SharedValue[pretrained.Encoder], batches: Iterator[tuple[pa.Array, ...]]
 ) -> Iterator[pa.Array]:
@@ -166,8 +175,8 @@ def _encode_batches(
     for (column,) in batches:
         values = (value.as_py() for value in column)
         # An iterator keeps a task's short batch from counting as a small job.
-        vectors = encoder.encode(map(_load_image, values) if encoder.modality == "image" else iter(values))
-        yield to_list_column(vectors)
+        load = {"image": _load_image, "audio": _load_recording}.get(encoder.modality)
+        yield to_list_column(encoder.encode(map(load, values) if load else iter(values)))
 
 
 class _EncoderWriter(StageWriter):

@@ -26,13 +26,18 @@ from sparkdl.pretrained.spectrograms import TAIL, AudioProcessor, clip_levels
 OPEN_RECORDINGS = 32  # which are transcribed together
 INT8_PADDING_STRIDE = 4
 TIMESTAMP_FRAMES = 2  # between two timestamp tokens
-# The paper's rule for a window without speech: a high probability of that token, and an unlikely transcript.
-NO_SPEECH_PROBABILITY = 0.6
+# Probabilities of the token "no speech". Spoken digits of half a second reach 0.8, and noises have 0.8 to 0.95.
+LIKELY_SILENT = 0.75
+SURELY_SILENT = 0.85
 MIN_MEAN_LOG_PROB = -1.0
+MAX_REPEATS = 4  # of the average token, beyond which an answer is a loop
+FILLER_TOKENS = 6  # of an answer such as "Thank you.", with its timestamps
 # Silence, hiss and hum are steady: in cells of 0.1 seconds and 8 bands, no level is 5 dB above the median of its bands.
 CELL_FRAMES = 10
 CELL_BANDS = 8
 STEADY_LEVEL = 5 / 40
+INAUDIBLE = -0.5  # a level just above the noise of 16-bit samples
+MIN_CELLS = 10  # a shorter sound may be one steady vowel
 
 
 class Segment(NamedTuple):
@@ -87,7 +92,7 @@ class Transcriber:
         sources = np.reshape(windows, (len(windows), self.net.spectrogram_size))
         for rows, memory in self._iter_memories(sources):
             logits = self.net.compute_first_logits(memory)
-            may_be_silent = softmax(logits)[:, self.prompt[-1] - 1] > NO_SPEECH_PROBABILITY
+            no_speech = softmax(logits)[:, self.prompt[-1] - 1]
             prompts = np.array([transcripts[row].prompt for row in rows])
             if self.net.languages:
                 is_unknown = prompts[:, 1] == self.net.start_token
@@ -95,23 +100,18 @@ class Transcriber:
             is_timed = np.array([transcripts[row].is_timed for row in rows])
             for group in filter(len, (np.flatnonzero(is_timed), np.flatnonzero(~is_timed))):
                 answers = self._search(memory.select(group), prompts[group], is_timed[group[0]])
-                for i, (tokens, log_prob) in zip(group, answers, strict=True):
-                    if not may_be_silent[i] or log_prob / len(tokens) >= MIN_MEAN_LOG_PROB:
-                        transcripts[rows[i]].add_answer(prompts[i].tolist(), tokens, min(self.search.stops))
+                for i, answer in zip(group, answers, strict=True):
+                    if not _is_invented(answer, no_speech[i]):
+                        transcripts[rows[i]].add_answer(prompts[i].tolist(), answer.tokens, min(self.search.stops))
 
     def _iter_memories(self, sources: Array) -> Iterator[tuple[Array, Memory]]:
         """Run the encoder. With int8 weights, it skips most padding, which changes the outputs less than they do."""
         net = self.net
         if isinstance(self.p["block_0"]["qkv"]["W"], Int8Matrix):
             net = replace(net, encoder=replace(net.encoder, padding_stride=INT8_PADDING_STRIDE))
-        total = net.encoder.positions
         for rows, memory in iter_memories(net, self.p, sources, self.search.num_beams):
-            repeats = np.concatenate([net.encoder.weigh_tokens(count, total) for count in memory.counts])
-            caches = [np.repeat(each, repeats, axis=1) if repeats.max() > 1 else each for each in memory.caches]
-            yield (
-                rows,
-                replace(memory, caches=caches, starts=total * np.arange(len(rows)), counts=np.full(len(rows), total)),
-            )
+            weights = np.concatenate([net.encoder.weigh_tokens(n, net.encoder.positions) for n in memory.counts])
+            yield rows, replace(memory, bias=np.log(weights, dtype=memory.bias.dtype))
 
     def _search(self, memory: Memory, prompts: Array, is_timed: bool) -> list[Answer]:
         rngs = [np.random.default_rng(self.seed) for _ in prompts]
@@ -174,7 +174,7 @@ class _Transcript:
         """Add the complete segments of the current window, and keep its language. Text tokens are below `stop`."""
         self.prompt = prompt
         zero = prompt[-1] + 1
-        tokens = [token for token in tokens if token < stop or (token >= zero and self.is_timed)]
+        tokens = [token for token in tokens if token != stop and (token < zero or self.is_timed)]
         times = {i: self.start + TIMESTAMP_FRAMES * (token - zero) for i, token in enumerate(tokens) if token >= zero}
         starts = [0, *(i for i in times if i - 1 in times)]
         if len(starts) == 1 or (len(tokens) - 1 in times and starts[-1] < len(tokens) - 1):
@@ -187,10 +187,17 @@ class _Transcript:
                 self.segments.append(Segment(min(start, self.end), min(end, self.end), text))
 
 
+def _is_invented(answer: Answer, no_speech: float) -> bool:
+    """Return whether a window probably has no speech, and its answer is unlikely, a loop or a filler."""
+    count = len(answer.tokens)
+    is_doubtful = answer.log_prob < MIN_MEAN_LOG_PROB * count or count > MAX_REPEATS * len(set(answer.tokens))
+    return bool((no_speech > LIKELY_SILENT and is_doubtful) or (no_speech > SURELY_SILENT and count <= FILLER_TOKENS))
+
+
 def _is_steady(levels: Array) -> bool:
     """Return whether a spectrogram (T, bands) lacks the changes of loudness that speech has."""
     cells = levels[: len(levels) // CELL_FRAMES * CELL_FRAMES, : levels.shape[1] // CELL_BANDS * CELL_BANDS]
-    if not cells.size:
-        return True
+    if len(cells) < MIN_CELLS * CELL_FRAMES:
+        return bool(levels.max() < INAUDIBLE)
     means = cells.reshape(-1, CELL_FRAMES, cells.shape[1] // CELL_BANDS, CELL_BANDS).mean(axis=(1, 3))
     return bool((means - np.median(means, axis=0)).max() < STEADY_LEVEL)

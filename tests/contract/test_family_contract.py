@@ -56,6 +56,8 @@ SETTINGS = {  # which some family of transformers applies
 
 
 def list_heads(row):
+    if row.tokenizer == "audio":
+        return []
     if (family := ARCHITECTURES[row.model_type]).generator_classes and family.modality == "chat":
         return ["seq2seq"] + ["texts"] * bool(family.sequence_classifier)
     if row.tokenizer in ("chat", "image"):
@@ -242,7 +244,7 @@ def test_a_fine_tuned_model_is_stored_quantized_and_exported(name, head, tmp_pat
 
 
 @pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
-@pytest.mark.parametrize("name", [name for name, row in ROWS.items() if row.tokenizer != "image"])
+@pytest.mark.parametrize("name", [name for name, row in ROWS.items() if row.tokenizer not in ("image", "audio")])
 def test_a_changed_setting_is_applied_or_refused_before_the_weights_are_read(name, tmp_path):
     head = list_heads(ROWS[name])[0]
     write_family(ROWS[name], tmp_path, CLASSES[head])

@@ -68,6 +68,7 @@ ROWS = {
     "flan-t5": Row("t5", "t5", T5 | UNTIED),
     "mt5": Row("mt5", "t5", T5 | UNTIED),
     "bart": Row("bart", "roberta", BART),
+    "whisper": Row("whisper", "audio", {}),  # see tests/support/speech.py and test_whisper_contract.py
     "vit": Row("vit", "image", {}),
     "dinov2": Row("dinov2", "image", {}),
     "resnet": Row("resnet", "image", {}),

@@ -54,10 +54,10 @@ def test_masks_among_classes_are_left_out(spark, tmp_path, mounted, columns):
         assert sorted(zip(images, (row.label for row in rows), strict=True)) == expected
 
 
-def test_tables_and_audio_at_a_url(spark, tmp_path, mounted):
-    write_files(tmp_path, "sounds/{a,b}/#.wav")
-    with pytest.raises(DataError, match="audio files"):
-        read_files(spark, f"{mounted}/sounds")
+def test_tables_and_videos_at_a_url(spark, tmp_path, mounted):
+    write_files(tmp_path, "films/{a,b}/#.mp4")
+    with pytest.raises(DataError, match="videos"):
+        read_files(spark, f"{mounted}/films")
     (tmp_path / "table/day=1").mkdir(parents=True)
     write_table(tmp_path / "table/day=1/a.csv", x=[1])
     for path in (f"{mounted}/table", f"{mounted}/table/day=1/a.csv", f"{mounted}/missing", "shop.sales"):

@@ -216,6 +216,15 @@ def check_faiss() -> None:
 
 
 @check
+def check_audio() -> None:
+    from sparkdl._base.audio import iter_samples
+    from tests.support.speech import RATE, encode, make_sound
+
+    file = encode(make_sound(1, pitch=440, rate=44_100), "MP3", 44_100)
+    np.testing.assert_allclose(np.concatenate(list(iter_samples(file, RATE))), make_sound(1, pitch=440), atol=0.03)
+
+
+@check
 def check_pretrained() -> None:
     """Download from a Hub, and compare with the outputs of transformers."""
     folder = GOLDEN / "pretrained"

@@ -36,8 +36,9 @@ def reject_image_paths(
         for name, column in zip(batch.schema.names, batch.columns, strict=True):
             if name in closed and any(map(is_image_path, column.to_pylist())):
                 raise DataError(
-                    f"Column {name!r} must hold the content of files; got a path or other text. Pass bytes, or "
-                    f"base64 to MLflow. To let requests open files, set the environment variable {VARIABLE}=1, "
+                    f"Column {name!r} must hold the content of files; got a path or other text. Pass bytes, base64 "
+                    "to MLflow, or paths in a DataFrame to the model itself. To let requests open files, set the "
+                    f"environment variable {VARIABLE}=1, "
                     'or load the MLflow model with model_config={"image_paths": True}.'
                 )
         yield batch

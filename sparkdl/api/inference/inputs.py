@@ -18,7 +18,7 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.inference.scoring import _reshape_samples
 from sparkdl.api.sources import read_rows
-from sparkdl.data import Categories, Chat, DataInfo, Events, PaddedTensor, Tensor, Text
+from sparkdl.data import Audio, Categories, Chat, DataInfo, Events, Image, PaddedTensor, Tensor, Text
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.in_memory import is_vector
 from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS
@@ -142,14 +142,19 @@ def _may_be_sentence(x: Any) -> bool:
 def _list_values(x: Any, info: DataInfo) -> Any:
     """Convert the shorthand inputs of `predict` to a list or a table of rows. Other inputs are returned unchanged.
 
-    A single text, chat, Pillow image or row with events is wrapped in a list, Pillow images are encoded as PNG, and
-    text pairs are split into two columns.
+    A single text, chat, file, Pillow image or row with events is wrapped in a list, Pillow images are encoded as PNG,
+    and text pairs are split into two columns.
     """
     kinds = [info.spec.columns.get(name) for name in info.spec.features]
     histories = (name for name, kind in info.spec.columns.items() if isinstance(kind, Events))
     if isinstance(x, Mapping) and any(_is_history(x.get(name)) for name in histories):
         return [x]
     first = x[0] if isinstance(x, list | tuple) and x else None
+    if len(kinds) == 1 and isinstance(kinds[0], Audio | Image):
+        if isinstance(x, bytes):
+            return [x]
+        if first is not None and all(isinstance(each, os.PathLike) for each in x):  # which no request can hold
+            return pa.table({info.spec.features[0]: list(map(os.fspath, x))})
     if len(kinds) == 2 and all(isinstance(kind, Text) for kind in kinds) and (is_pair(x) or is_pair(first)):
         pairs = [x] if is_pair(x) else x
         if all(map(is_pair, pairs)):

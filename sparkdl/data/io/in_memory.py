@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
@@ -25,7 +26,7 @@ VECTOR = pa.struct(
 
 
 def _convert_cells(frame: Any) -> pa.Table:
-    """Convert a pandas DataFrame, whose cells may also be intervals, multidimensional arrays and Spark ML vectors."""
+    """Convert a pandas DataFrame, whose cells may also be intervals, paths, tensors and Spark ML vectors."""
     vectors = {}
     for i, (_, column) in enumerate(list(frame.items())):
         dtype = getattr(getattr(column.dtype, "categories", None), "dtype", column.dtype)
@@ -43,6 +44,9 @@ def _convert_cells(frame: Any) -> pa.Table:
         elif isinstance(first, list | tuple | dict) and _has_mixed_items(column):
             frame = frame.copy(deep=False)
             frame.isetitem(i, column.map(partial(json.dumps, default=lambda array: array.tolist()), na_action="ignore"))
+        elif isinstance(first, os.PathLike):
+            frame = frame.copy(deep=False)
+            frame.isetitem(i, column.map(lambda value: os.fspath(value) if isinstance(value, os.PathLike) else value))
         elif is_vector(first):
             vectors[i] = convert_vectors(column)
             frame = frame.copy(deep=False)

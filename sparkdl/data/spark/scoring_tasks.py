@@ -13,21 +13,25 @@ import logging
 import math
 import operator
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
+from pyspark.sql import types as T
 
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
-from sparkdl.data.row_cost import COPY, RowCost
+from sparkdl.data.row_cost import COPY, SECOND_CHARS, RowCost
 from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan
 from sparkdl.data.spark._known_plans import classify_query
+from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, count_slots, round_to_tasks, weigh_network
 from sparkdl.data.stats.invalid_rows import POSITION
+from sparkdl.data.tabular.kinds.audio import measure_recordings
 
 log = logging.getLogger(__name__)
 
@@ -39,10 +43,12 @@ MAX_WAVES = 32  # because a filter can make a size estimate far too high
 MIN_TASK_LIMIT = 256  # the limit on few slots, to which dynamic allocation may add
 TASK_ROWS = 64  # fewer rows make a language model's batches inefficient
 IMAGE_BYTES = 32 << 10  # assumed size of an image file
+AUDIO_BYTES = 256 << 10  # and of a short recording
 MAX_SUMMED_WORK = 8  # of sources whose lengths one task adds up, such as 32 MB of files
 CHOSEN = re.compile(r"Coalesce |.*, (REPARTITION_BY|REBALANCE)", re.S)  # an exchange that the query asks for
 CHOSEN_COUNT = re.compile(r"Coalesce (\d+)|.*?(\d+)\), REPARTITION_BY_NUM", re.S)
 TASK = "_sparkdl_task"
+WORK = "_sparkdl_work"
 
 
 def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shape: Shape | None = None) -> DataFrame:
@@ -84,10 +90,19 @@ def split_planned_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
 
 def weigh_rows(cost: RowCost) -> Column:
     """Return a column of each row's scoring cost in characters: its capped text lengths plus `cost.fixed_chars`."""
-    lengths = {name: F.length(quote_column(name).cast("string")) for name in cost.text_chars}
+    measure = create_udf(_measure_recordings, T.DoubleType(), name="duration") if cost.is_audio else _measure_text
+    lengths = {name: measure(quote_column(name)) for name in cost.text_chars}
     # `least` ignores nulls, which must count as empty.
     read = (F.least(F.coalesce(lengths[name], F.lit(0)), F.lit(float(n))) for name, n in cost.text_chars.items())
     return reduce(operator.add, read, F.lit(float(cost.fixed_chars)))
+
+
+def _measure_text(column: Column) -> Column:
+    return F.length(column.cast("string"))
+
+
+def _measure_recordings(batches: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
+    return (pa.array(SECOND_CHARS * measure_recordings(values)) for (values,) in batches)
 
 
 def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
@@ -161,7 +176,8 @@ def _estimate_scoring_s(plan: InputPlan, cost: RowCost) -> float | None:
     if plan.files and plan.partitions:  # a filter may have left few of the files
         work *= min(1.0, plan.partitions * ROW_GROUP_BYTES / max(1.0, plan.source_bytes))
     holds_files = cost.decodes_image and plan.row_bytes >= NESTED_BYTES
-    return work * weigh_network(plan, cost.operations * (NESTED_BYTES / IMAGE_BYTES if holds_files else 1))
+    file_bytes = AUDIO_BYTES if cost.is_audio else IMAGE_BYTES
+    return work * weigh_network(plan, cost.operations * (NESTED_BYTES / file_bytes if holds_files else 1))
 
 
 def _count_tasks(seconds: float, cost: RowCost, slots: int) -> int:
@@ -184,15 +200,17 @@ def _number_rows(plan: InputPlan, cost: RowCost, *, is_ordered: bool) -> DataFra
 
 def _split_by_length(numbered: DataFrame, cost: RowCost, slots: int, tasks: int) -> DataFrame:
     """Split the rows, in order, into at most `tasks` partitions of equal text length. One task sums the lengths."""
-    work = weigh_rows(cost)
+    numbered = numbered.select("*", weigh_rows(cost).alias(WORK))
+    work = F.col(WORK)
     # Spark logs a warning about a window without a partition.
     window = Window.partitionBy(F.col(POSITION).isNull() | (work < 0)).orderBy(POSITION)
     whole = window.rowsBetween(Window.unboundedPreceding, Window.unboundedFollowing)
     done = F.sum(work).over(window.rowsBetween(Window.unboundedPreceding, Window.currentRow)) - work / 2
-    waves = F.greatest(F.floor(F.count("*").over(whole) / (slots * TASK_ROWS)), F.lit(1))
+    rows = (F.sum(work / cost.short_chars) if cost.is_audio else F.count("*")).over(whole)
+    waves = F.greatest(F.floor(rows / (slots * TASK_ROWS)), F.lit(1))
     task = F.floor(F.least(waves * slots, F.lit(tasks)) * done / F.sum(work).over(whole))
     assigned = numbered.select("*", task.cast("int").alias(TASK))
-    return assigned.repartitionById(tasks, TASK).sortWithinPartitions(POSITION).drop(POSITION, TASK)
+    return assigned.repartitionById(tasks, TASK).sortWithinPartitions(POSITION).drop(POSITION, TASK, WORK)
 
 
 def _split_by_position(numbered: DataFrame, tasks: int, *, is_ordered: bool) -> DataFrame:

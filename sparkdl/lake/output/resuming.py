@@ -117,7 +117,8 @@ class ResumableScoring(AbstractContextManager["ResumableScoring"]):
             counts, chars = _count_rows(keyed, cost)
         outputs = [quote_column(name) for name in scored.columns if name not in rows.columns]
         empty = scored.select(F.lit(b"").alias(KEY), F.lit(0).alias(COPY), *outputs).limit(0)
-        self._progress = progress = None if counts.total() < MIN_ROWS else self._open_progress(empty)
+        is_short = cost.count_short_rows(counts.total(), chars) < MIN_ROWS
+        self._progress = progress = None if is_short else self._open_progress(empty)
         if progress is None:
             return self.score(rows)
         tasks = _count_tasks(counts.total(), chars, cost, count_slots(spark))
@@ -197,7 +198,8 @@ def _count_rows(rows: DataFrame, cost: RowCost) -> tuple[Counter[int], float]:
 def _count_tasks(count: int, chars: float, cost: RowCost, slots: int) -> int:
     """Return the number of tasks for `count` rows that cost `chars` characters."""
     seconds = cost.estimate_operations(count, chars) / TASK_OPERATIONS
-    wanted: float = min(max(LEAST_PARTS * slots, seconds / TASK_S), count / PART_ROWS, MAX_TASKS)
+    parts = min(count, cost.count_short_rows(count, chars) / PART_ROWS)
+    wanted: float = min(max(LEAST_PARTS * slots, seconds / TASK_S), parts, MAX_TASKS)
     return slots * max(1, round(wanted / slots))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -33,8 +33,6 @@ class SpeechDecoder(EncoderDecoder):
 
     encoder: AudioEncoder
     languages: int = 0
-    causal: bool = field(default=True, init=False, repr=False)  # TEMP
-    pooling: str = field(default="none", init=False, repr=False)  # TEMP
 
     @property
     def spectrogram_size(self) -> int:

@@ -47,8 +47,6 @@ def _build_transcriber(config: Config) -> Network:
         head_size=options["width"] // options["heads"],
         tied=config.get("tie_word_embeddings", True),
         learned_positions=True,
-        pre_norm=True,
-        has_outliers=True,
         gated=False,
         bias=True,
         norm="layer",

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.audio import AUDIO_SIGNATURE, FORMATS, Recording
+from sparkdl._base.audio import AUDIO_SIGNATURE, FORMATS, Recording, measure_seconds
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import NOT_AUDIO, InvalidRowCollector
@@ -130,6 +131,16 @@ def iter_recordings(values: pa.Array, missing: Markers, rows: Iterable[int]) -> 
             yield row, {"array": scalar["array"].values, "sampling_rate": scalar["sampling_rate"].as_py()}
         elif not holds_samples(values.type) and unwrap_file(value := scalar.as_py()) not in (None, ""):
             yield row, value
+
+
+def measure_recordings(values: pa.Array) -> Array:
+    """Return the seconds (N,) that the recordings' headers give. A missing or invalid one has 0."""
+    seconds = np.zeros(len(values))
+    has_files = holds_image_files(values.type) or holds_samples(values.type)
+    for row, value in iter_recordings(values, (), range(len(values) * has_files)):
+        with suppress(TypeError, ValueError), open_recording(value) as recording:  # scoring reports the row
+            seconds[row] = measure_seconds(recording)
+    return seconds
 
 
 def serialize_recordings(

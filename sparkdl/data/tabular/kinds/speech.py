@@ -38,7 +38,7 @@ class Speech(Audio, GeneratingKind):
 
     Args:
         encoder: Hugging Face name or folder of a Whisper model.
-        tune: Always "lora".
+        tune: "lora" trains small adapters, and "full" all weights.
         revision: Branch, tag or commit of the model. Defaults to the latest.
         head: Always true, because the model is the network.
         lora_rank: Rank of the adapters. 0 means 8.
@@ -48,7 +48,7 @@ class Speech(Audio, GeneratingKind):
         return_timestamps: Whether a prediction also has the times of its segments.
     """
 
-    tune: Literal["lora"] = "lora"
+    tune: Literal["lora", "full"] = "lora"
     head: bool = True
     language: str | None = None
     task: Literal["transcribe", "translate"] | None = None
@@ -92,6 +92,14 @@ class Speech(Audio, GeneratingKind):
         if task != "transcribe":
             raise ConfigError(f"The task {task!r} needs a multilingual model; got {self.encoder!r}. Omit the task.")
         return [start, untimed]
+
+    def describe_settings(self) -> dict[str, Any]:
+        settings = super().describe_settings() | {"return_timestamps": self.return_timestamps}
+        if "lang_to_id" not in settings:
+            return settings
+        _, language, task, _ = self.build_prompt()
+        names = {token: name for key in ("lang_to_id", "task_to_id") for name, token in settings[key].items()}
+        return settings | {"language": names.get(language), "task": names[task]}
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         from sparkdl.pretrained.spectrograms import RATE

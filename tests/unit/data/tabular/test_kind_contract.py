@@ -15,6 +15,7 @@ from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_jso
 from sparkdl.data.tabular.kinds.base import Feature, Kind
 from sparkdl.errors import DataError
 from tests.support.pretrained import GOLDEN, make_images
+from tests.support.speech import encode, make_sound
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -64,6 +65,7 @@ CASES = {
     "time": ({}, ["2024-01-01 10:00:00", "2024-03-05 23:30:00", "2025-07-01 00:00:00"]),
     "text": ({"hash": 64, "dim": 4}, ["my card", "a wrong fee", "why?"]),
     "image": ({"encoder": str(GOLDEN / "resnet")}, make_images()[:3]),
+    "audio": ({"encoder": str(GOLDEN / "whisper")}, [encode(make_sound(0.5, seed)) for seed in range(3)]),
     "sparse_vector": ({"size": 3, "dim": 4}, [[1.0, 0.0, 0.0], [0.0, 2.0, 0.0], [0.0, 1.0, 3.0]]),
     "tensor": ({"shape": [2]}, [[1.0, 0.0], [0.0, 2.0], [3.0, 1.0]]),
     "min_max": ({"top": 2.0}, [10.0, 20.0, 50.0]),
@@ -91,7 +93,8 @@ def fit(name, rows=None, **options):
 def test_every_registered_kind_has_a_case():
     # Only PyTorch modules take the first; see test_torch_arguments.py. Only taggers take the second; see below.
     # Only language models take the last two; see test_language_models.py and test_chat_conventions.py.
-    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "raw_string", "tagged_text", "chat", "chat_part"}
+    others = {"padded_tensor", "raw_string", "tagged_text", "chat", "chat_part"}
+    assert CASES.keys() == KINDS.keys() - others - {"speech"}  # which only transcribers take; see test_speech.py
 
 
 @pytest.mark.long
@@ -114,7 +117,7 @@ def test_tagged_text_trains_saves_predicts_and_rejects_other_types(tmp_path):
         sparkdl.fit(rows.set_column(0, "x", rows["y"]), **options)
 
 
-@pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.long] * (n == "image")) for n in CASES])
+@pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.long] * (n in ("image", "audio"))) for n in CASES])
 @pytest.mark.quick_sample
 def test_a_kind_trains_saves_predicts_and_explains(name, tmp_path):
     table = make_table(name).slice(0, 4)

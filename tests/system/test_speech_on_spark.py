@@ -1,0 +1,42 @@
+"""Transcripts on Spark equal local ones, in tasks that are sized by seconds of audio."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from pyspark.sql import functions as F
+
+import sparkdl
+from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from tests.support.speech import WHISPER, encode, make_sound
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def model():
+    return sparkdl.from_pretrained(WHISPER, "audio").with_generation(return_timestamps=True)
+
+
+def test_a_folder_is_transcribed_by_transform_and_sql(spark, model, tmp_path):
+    for i, name in enumerate(["0.wav", "1.flac", "2.mp3", "3.ogg"]):
+        (tmp_path / name).write_bytes(encode(make_sound(1 + i, i), name[2:].upper()))
+    files = read_files(spark, str(tmp_path))
+    rows = model.transform(files).orderBy("path").toPandas()
+    assert rows["prediction"].tolist() == model.predict(str(tmp_path)).tolist()
+    assert [len(spans) for spans in rows["spans"]] == list(map(len, model.predict_labels(str(tmp_path))))
+    spark.udf.register("transcribe", model.predict_udf())
+    selected = files.orderBy("path").selectExpr("transcribe(audio)").collect()
+    assert [text for (text,) in selected] == rows["prediction"].tolist()
+
+
+def test_tasks_are_sized_by_seconds(spark, model, tmp_path):
+    paths = [str(tmp_path / f"{i}.flac") for i in range(9)]
+    for path, seconds in zip(paths, [3000] + [1] * 8, strict=True):
+        with open(path, "wb") as file:
+            file.write(encode(np.zeros(1000 * seconds), "FLAC", 1000))
+    pd.DataFrame({"audio": paths}).to_parquet(tmp_path / "rows.parquet")
+    rows = split_for_scoring(spark.read.parquet(str(tmp_path / "rows.parquet")), ["audio"], model.scorer.row_cost)
+    tasks = [task for (task,) in rows.select(F.spark_partition_id()).collect()]
+    assert tasks[0] not in tasks[1:]
+    assert len(set(tasks[1:])) == 1

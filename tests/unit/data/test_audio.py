@@ -1,0 +1,87 @@
+"""Decoding of audio files, and their spectrograms."""
+
+import tracemalloc
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from sparkdl._base.audio import AUDIO_SIGNATURE, iter_samples
+from sparkdl.data.tabular.kinds.audio import measure_recordings, open_recording
+from sparkdl.pretrained.spectrograms import AudioProcessor
+from tests.support.speech import RATE, encode, make_sound
+
+FORMATS = ("WAV", "FLAC", "MP3", "OGG")
+NOISE = np.random.default_rng(0).uniform(-0.5, 0.5, 6 * RATE)
+
+
+def decode(recording):
+    return np.concatenate(list(iter_samples(recording, RATE)))
+
+
+@pytest.mark.parametrize("file_format", FORMATS)
+@pytest.mark.parametrize("rate", [8000, 44_100])
+def test_channels_are_averaged_and_resampled(file_format, rate):
+    tone = make_sound(2, pitch=440, rate=rate)
+    file = encode(np.column_stack([1.5 * tone, 0.5 * tone]), file_format, rate)
+    assert AUDIO_SIGNATURE.match(file)
+    np.testing.assert_allclose(decode(file), make_sound(2, pitch=440), atol=0.03)
+
+
+def test_a_struct_of_samples_equals_its_file():
+    samples = make_sound(3, rate=22_050)
+    np.testing.assert_allclose(
+        decode({"array": samples, "sampling_rate": 22_050}), decode(encode(samples, rate=22_050))
+    )
+
+
+@pytest.mark.parametrize("file_format", FORMATS)
+def test_a_truncated_file_is_refused(file_format):
+    file = encode(NOISE, file_format)
+    with pytest.raises(ValueError, match=r"truncated|damaged"):
+        decode(file[: len(file) // 2])
+
+
+@pytest.mark.parametrize(
+    ("recording", "message"),
+    [
+        (b"", "damaged"),
+        (b"<html>Not found</html>", "damaged"),
+        (encode(np.array([0, np.nan])), "finite"),
+        ({"array": [0.0], "sampling_rate": 16}, "sampling rate"),
+    ],
+    ids=["empty", "text", "nan", "rate"],
+)
+def test_other_content_is_refused(recording, message):
+    with pytest.raises(ValueError, match=message):
+        decode(recording)
+
+
+def test_files_with_a_wrong_or_no_length_are_read_to_their_end():
+    wav = encode(NOISE, subtype="PCM_16")
+    assert len(decode(wav[:4] + b"\xff" * 4 + wav[8:40] + b"\xff" * 4 + wav[44:])) == len(NOISE)  # written to a pipe
+    mp3 = encode(NOISE, "MP3")
+    assert len(decode(mp3 + mp3)) == 2 * len(NOISE)
+    # The first frame, which is loud, suggests a high bit rate.
+    fading = encode(np.r_[NOISE, make_sound(20, pitch=300)], "MP3")
+    assert len(decode(fading[fading.index(b"\xff\xf3", 100) :])) > 25 * RATE
+
+
+def test_durations_come_from_the_headers(tmp_path):
+    (tmp_path / "a.flac").write_bytes(encode(NOISE, "FLAC", 8000))
+    values = [{"bytes": encode(NOISE), "path": None}, {"bytes": None, "path": str(tmp_path / "a.flac")}, None]
+    values += [{"bytes": b"damaged", "path": None}, {"bytes": None, "path": str(tmp_path / "absent.wav")}]
+    assert measure_recordings(pa.array(values)).tolist() == [6, 12, 0, 0, 0]
+
+
+def test_memory_does_not_grow_with_the_length(tmp_path):
+    peaks = []
+    for repeats in (5, 40):
+        (tmp_path / "a.wav").write_bytes(encode(np.tile(NOISE, repeats), subtype="PCM_16"))
+        tracemalloc.start()
+        with open_recording(str(tmp_path / "a.wav")) as recording:
+            frames = sum(map(len, AudioProcessor(80, 1000).iter_windows(recording)))
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+        assert frames == 600 * repeats
+    assert peaks[1] < 1.2 * peaks[0]
