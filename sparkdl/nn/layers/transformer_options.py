@@ -135,7 +135,8 @@ class TransformerOptions(Layer):
         self._require(can_rotate or not self.is_rotary, rule, "width heads head_size rotary_factors")
         is_masked = self.windows or (self.causal and not self.relative_bias)
         kinds = [self.relative_bias, self.distance_buckets, is_masked or self.is_rotary]
-        rule = "relative_bias and distance_buckets exclude each other, windows and rotation, and the latter also causal"
+        rule = "relative_bias and distance_buckets must not be combined with each other, masks or rotation"
+        rule += ", except for a causal relative_bias"
         self._require(sum(map(bool, kinds)) <= 1, rule, "relative_bias distance_buckets causal windows rotary_base")
         self._require(self.pre_norm or not self.embedding_norm, "embedding_norm needs pre_norm", "pre_norm")
 

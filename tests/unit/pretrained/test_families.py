@@ -163,7 +163,8 @@ def test_long_rope_ends_at_the_original_length():
         ({"key_heads": 3}, "multiple of key_heads"),
         ({"windows": (4,)}, "windows must have a value"),
         ({"rotary_base": 100.0}, "even size"),
-        ({"relative_bias": True, "causal": True}, "must not be combined"),
+        ({"relative_bias": True, "windows": (4, 4)}, "must not be combined"),
+        ({"distance_buckets": 4, "causal": True}, "must not be combined"),
         ({"embedding_norm": True}, "needs pre_norm"),
     ],
 )
