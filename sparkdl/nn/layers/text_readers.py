@@ -120,10 +120,9 @@ class HypothesisScorer(TextReader):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         pairs = (self._join(text[text != 0], hypothesis) for text in x for hypothesis in self.hypotheses)
-        scores = [np.empty((0, 1), p["score"]["b"].dtype)]
-        inner = outer = None
+        scores = []
         size = max(BLOCK_PAIRS, len(x) * len(self.hypotheses) * ctx.keep)  # a backward pass needs a single block
-        for block in itertools.batched(pairs, size, strict=False):
+        for block in itertools.batched(pairs, size, strict=False) if len(x) else [(x.astype(np.int64),)]:
             h, inner = run_forward(self.body, p["body"], concatenate_padded(block), ctx.for_sublayer("body"))
             y, outer = run_forward(Dense(1), p["score"], h, ctx.for_sublayer("score"))
             scores.append(y)
