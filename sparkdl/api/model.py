@@ -614,11 +614,12 @@ class TrainedModel:
         except for any that would hold only whitespace. A null text keeps one row with nulls.
 
         Args:
-            data: A frame, a stream or a path. A model whose network is a pretrained model can split any text column.
-            column: The column of texts.
+            data: A frame, a stream, a dict of columns or a path.
+            column: The column of texts. It need not be a feature, unless the model has several tokenizers.
             overlap: Maximum number of tokens that a window repeats. It starts at a sentence if it can.
             max_length: Maximum number of tokens in a window, including special tokens and any prompt. The default
-                leaves room for a language model's answer, and gives half of the tokens to each text of a pair.
+                leaves room for a language model's answer, gives each text of a pair half of the tokens, and is 512
+                for T5.
             prefix: Start of the names of the new columns, for data that already has such columns.
 
         Returns:
@@ -631,7 +632,7 @@ class TrainedModel:
         """
         from sparkdl.api.inference.chunks import create_model_chunker
 
-        return create_model_chunker(self, column, overlap, max_length, prefix).chunk(data)
+        return create_model_chunker(self.model, self.data, column, overlap, max_length, prefix).chunk(data)
 
     def reconstruct(self, data: DataFrame | RDD[Any] | Features) -> Any:
         """Restore rows from their embeddings with an autoencoder. Missing values get an estimate.

@@ -56,7 +56,8 @@ def _prepare(
     features = model.data.spec.features
     if not (matches := [name for name in features if name.lower() == args.chunk.lower()]):
         raise ConfigError(f"--chunk must name a column that the model reads, {list(features)}; got {args.chunk!r}.")
-    chunker = create_model_chunker(model, matches[0], args.overlap, args.chunk_length, args.chunk_prefix)
+    options = args.overlap, args.chunk_length, args.chunk_prefix
+    chunker = create_model_chunker(model.model, model.data, matches[0], *options)
     source = chunker.find_source(columns)
     if source.lower() in map(str.lower, [*chunker.names, *(output.keep or ())]):
         raise ConfigError(

@@ -30,7 +30,8 @@ from sparkdl.pretrained.windows import Windows
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-    from sparkdl.api.model import TrainedModel
+    from sparkdl.data import DataInfo
+    from sparkdl.nn import Model
     from sparkdl.pretrained import Encoder
     from sparkdl.pretrained.chat import ChatFormat
 
@@ -129,9 +130,11 @@ class Chunker:
         return DataError(f"chunk splits strings, but column {self.column!r} has type {kind}. Convert it to strings.")
 
 
-def create_model_chunker(model: TrainedModel, column: str, overlap: int, max_length: int, prefix: str) -> Chunker:
+def create_model_chunker(
+    model: Model, info: DataInfo, column: str, overlap: int, max_length: int, prefix: str
+) -> Chunker:
     """Return the chunker for a model's encoder of `column`, or else for its only text encoder."""
-    encoders = {name: each for name, each in model.data.encoders.items() if each.modality in ("text", "chat")}
+    encoders = {name: each for name, each in info.encoders.items() if each.modality in ("text", "chat")}
     if not encoders:
         raise ConfigError(
             "chunk needs a pretrained model that reads texts; this model has no tokenizer. Call chunk on an encoder "
@@ -142,11 +145,11 @@ def create_model_chunker(model: TrainedModel, column: str, overlap: int, max_len
     name = column if column in encoders else next(iter(encoders))
     encoder = encoders[name]
     default = limit = cast(Tokenizer, encoder.processor).max_length
-    if isinstance(kind := model.data.spec.columns[name], Chat) and not encoder.is_encoder_decoder:
+    if isinstance(kind := info.spec.columns[name], Chat) and not encoder.is_encoder_decoder:
         default = min(limit, max(encoder.net.positions - kind.max_new_tokens, limit // 2))
     elif isinstance(kind, Chat) and not (kind.max_length or encoder.net.learned_positions):
         default = min(limit, T5_LENGTH)
-    for layer, _ in iter_layers(model.model.net, model.model.in_shape):
+    for layer, _ in iter_layers(model.net, model.in_shape):
         if isinstance(layer, PairEncoder):  # which never truncates a text that has at most half of the tokens
             default = (limit - layer.separators) // 2 + 1
         elif isinstance(layer, HypothesisScorer):
