@@ -124,17 +124,13 @@ def require_supported_options(config: Config, **supported: Any) -> None:
     """Raise ValueError if a Hugging Face configuration sets an option to a value other than the one in `supported`."""
     for key, value in supported.items():
         if config.get(key) not in (None, value):
-            raise InvalidValueError(
-                f"{key} must be {value!r}; got {config[key]!r} in config.json. Choose another model"
-            )
+            raise InvalidValueError(f"{key} must be {value!r}; got {config[key]!r} in config.json")
 
 
 def read_activation(config: Config, key: str, default: str) -> str:
     """Return sparkdl's name for the activation function under `key` in config.json. Raise ValueError if unsupported."""
     if (name := config.get(key) or default) not in ACTIVATIONS:
-        raise InvalidValueError(
-            f"{key} must be one of {', '.join(ACTIVATIONS)}; got {name!r} in config.json. Choose another model"
-        )
+        raise InvalidValueError(f"{key} must be one of {', '.join(ACTIVATIONS)}; got {name!r} in config.json")
     return ACTIVATIONS[name]
 
 
@@ -211,4 +207,4 @@ def merge_tied_embeddings(tensors: dict[str, Array], name: str) -> None:
     for alias in [each for each in tensors if each.endswith("coder.embed_tokens.weight")]:
         table = tensors.pop(alias)
         if not np.array_equal(table, tensors.setdefault(name, table)):
-            raise InvalidValueError(f"{alias} must equal the shared embeddings, but differs. Choose another model")
+            raise InvalidValueError(f"{alias} must equal the shared embeddings, but differs")

@@ -33,7 +33,7 @@ def _build(config: Config) -> Network:
     terms = sorted(re.findall(r"\w+", terms.lower()) if isinstance(terms, str) else terms)
     require_supported_options({"pos_att_type": terms}, pos_att_type=["c2p", "p2c"])
     if (buckets := config.get("position_buckets", -1)) < MIN_BUCKETS:
-        raise InvalidValueError(f"position_buckets must be at least {MIN_BUCKETS}; got {buckets}. Choose another model")
+        raise InvalidValueError(f"position_buckets must be at least {MIN_BUCKETS}; got {buckets}")
     farthest = config.get("max_relative_positions", -1)
     net = bert.build_encoder(
         config,

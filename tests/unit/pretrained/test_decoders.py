@@ -116,5 +116,5 @@ def test_greedy_answers_agree_in_a_batch_that_shrinks(pair):
     ids=str,
 )
 def test_other_settings_are_refused(change):
-    with pytest.raises(ValueError, match="Choose another model"):
+    with pytest.raises(ValueError, match=r"must be .*; got .* in config\.json"):
         ARCHITECTURES["llama"].build({"model_type": "llama", "max_position_embeddings": 64, **SIZES, **change})
