@@ -84,7 +84,8 @@ def from_pretrained(
             channel for two classes, give masks. Their classes must be integers.
         template: For a name with `classes`, the sentence that describes a class, with "{}" in place of the class. It
             defaults to "This example is {}." for an NLI model, and to the class alone for an embedding model.
-        multi_label: Whether an NLI model scores each of the `classes` independently, as tags. One class implies it.
+        multi_label: Whether an NLI model scores each of the `classes` independently, as tags. A single class is scored
+            in this way too, with the labels 0 and 1.
         from_logits: True if the outputs for `classes` are logits or log-probabilities, and False if they are
             probabilities. By default, they are read as probabilities if the network ends in a sigmoid or a softmax, or
             if its outputs for random rows sum to 1. It is required for other outputs that lie between 0 and 1.
