@@ -33,7 +33,7 @@ from tests.support.stores import run_until_killed
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-PHASES = ["3: listing the lake's partitions", "checking the new rows", "comparing the versions", "publishing"]
+PHASES = ["3: listing the lake's partitions", "checking the new rows", "evaluating the new version", "publishing"]
 
 
 def make_lake() -> Tables:
