@@ -68,17 +68,17 @@ def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shap
 
 
 def plan_input(df: DataFrame, columns: Sequence[str], shape: Shape | None) -> InputPlan:
-    """Return the plan of the rows to score, which keeps all of their columns."""
+    """Return the `InputPlan` of a DataFrame to score, without pruning its columns."""
     return InputPlan(df, columns, shape, pruned=False)
 
 
 def estimate_rows(plan: InputPlan) -> float:
-    """Estimate the number of rows to score from the size of their sources. It is infinite if that size says little."""
+    """Estimate the number of rows to score from the size of their sources. Return infinity if that is unreliable."""
     return math.inf if plan.df.isStreaming or plan.may_expand else plan.work * TASK_ROW_BYTES / plan.row_bytes
 
 
 def split_planned_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
-    """Compute `split_for_scoring` from the result of `plan_input`."""
+    """Repartition rows for scoring like `split_for_scoring`, given the `InputPlan` from `plan_input`."""
     df = plan.df
     if df.isStreaming:
         if cost.is_expensive and "Repartition" not in plan.text:
