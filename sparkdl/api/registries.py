@@ -21,10 +21,11 @@ EXPORTERS = LazyRegistry[Callable[..., Any]](
         "pipelines": "sparkdl.ml._wrapping:accept_models_as_stages",
     }
 )
-# For networks that train on pixels.
+# For networks that read images.
 IMAGE_RULES = LazyRegistry[Any](
     {
         "files": "sparkdl.apps.images.files:describe_images",
+        "range": "sparkdl.apps.images.files:choose_column_range",
         "cropping": "sparkdl.apps.images.files:choose_cropping",
         "augmentations": "sparkdl.apps.images.invariance:choose_augmentations",
     }

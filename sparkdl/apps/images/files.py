@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from sparkdl._base.images import open_reduced_image, read_deep_pixels
+from sparkdl._base.images import PixelRange, open_reduced_image, read_deep_pixels
 from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
 from sparkdl._base.typing import Shape
 from sparkdl.data import DataInfo
@@ -73,8 +73,7 @@ def describe_images(
     shape = spec.shape or (known.shape if known else None)
     if compares:
         is_free = is_local or (shape is None and not keeps_size)
-        is_deep = any(pixels.size for pixels in _read_files(first, 0, read_deep_pixels))
-        spec = _choose_decoding(spec, spaced() if is_free or is_deep else first)
+        spec = _choose_decoding(spec, spaced() if is_free or _has_deep_files(first) else first)
     if keeps_size:
         return spec
     if shape is None:
@@ -85,6 +84,16 @@ def describe_images(
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
     described = replace(spec, image="spark" if is_spark else "encoded", shape=shape)
     return add_guesses(described, resize=resize) if spec.resize == "none" else described
+
+
+def choose_column_range(source: Source, name: str) -> PixelRange | None:
+    """Return the pixel range of a sample of the column `name`, or None unless it has files of more than 8 bits."""
+    if not any(holds_image_files(get_logical_type(field.type)) for field in source.get_fields([name])):
+        return None
+    first = source.sample_rows([name], FIRST_IMAGES)
+    if not first or (source.spark is not None and not _has_deep_files(first)):  # which spares a Spark job
+        return None
+    return _choose_range(_sample_spaced_rows(source, [name], first))
 
 
 def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
@@ -149,8 +158,7 @@ def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Ro
 
 def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
     """Return the spec with `pixel_range` and `palette` inferred from sampled rows of an image and an optional mask."""
-    if spec.pixel_range is None and (span := choose_pixel_range(_read_files(rows, 0, read_deep_pixels))):
-        log.info("the images have more than 8 bits, and are scaled from %g to %g. See data.pixel_range", *span)
+    if spec.pixel_range is None and (span := _choose_range(rows)):
         spec = add_guesses(spec, pixel_range=span)
     if spec.palette is None and len(rows[0]) > 1:
         swatches = {swatch for mask in _read_files(rows, 1, decode_mask) for swatch in mask.swatches}
@@ -161,6 +169,16 @@ def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
         elif have_conflicts(swatches):
             spec = add_guesses(spec, palette="indices")
     return spec
+
+
+def _has_deep_files(rows: Rows) -> bool:
+    return any(pixels.size for pixels in _read_files(rows, 0, read_deep_pixels))
+
+
+def _choose_range(rows: Rows) -> PixelRange | None:
+    if span := choose_pixel_range(_read_files(rows, 0, read_deep_pixels)):
+        log.info("the images have more than 8 bits, and are scaled from %g to %g. See data.pixel_range", *span)
+    return span
 
 
 def _read_files[T](rows: Rows, column: int, read: Callable[[Any], T | None]) -> Iterator[T]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from sparkdl._base.images import PixelRange
 from sparkdl._base.typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.conventions.chats import HISTORY, SYSTEM_NAMES
@@ -31,6 +32,7 @@ from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
+    from sparkdl.pretrained.images import ImageProcessor
 
 KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for kind in (Text, Image, Audio, Chat)}
 MODEL_INPUTS = {
@@ -126,6 +128,17 @@ def load_encoders(spec: DataSpec, *, is_finished: bool = False) -> DataSpec:
             loaded[kind] = kind.with_encoder(encoder if is_finished else _adapt_processor(encoder, spec))
             loaded[kind].get_encoder().warn_of_dropped_head()
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
+
+
+def add_pixel_ranges(spec: DataSpec, choose_range: Callable[[str], PixelRange | None]) -> DataSpec:
+    """Return a spec whose loaded image encoders, if they have no pixel range, get `choose_range` of their column."""
+    changed = {}
+    for name, kind in spec.columns.items():
+        if isinstance(kind, Image) and kind.crop_view.pixel_range is None and (span := choose_range(name)):
+            encoder = kind.get_encoder()
+            processor = replace(cast("ImageProcessor", encoder.processor), pixel_range=span)
+            changed[name] = kind.with_encoder(replace(encoder, processor=processor))
+    return replace(spec, columns={**spec.columns, **changed}) if changed else spec
 
 
 def set_column_precision(spec: DataSpec, precision: Precision) -> DataSpec:

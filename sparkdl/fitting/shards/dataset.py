@@ -39,7 +39,7 @@ from sparkdl.data.stats.time_split import (
     list_counted_columns,
 )
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
+from sparkdl.data.text.encoders import add_pixel_ranges, load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
@@ -272,6 +272,8 @@ def open_examples(
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=request.hints.value_counts,
     )
+    if encoding is None and start.known is None:
+        spec = add_pixel_ranges(spec, lambda name: IMAGE_RULES["range"](source, name))
     shaped = spec if encoding else request.recipe.describe_arrays(spec, source, start.known, request.hints)
     if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
         shaped = IMAGE_RULES["cropping"](shaped, start.known)

@@ -83,9 +83,21 @@ def test_a_model_keeps_one_range_and_reports_clipping(declared, tmp_path, caplog
 
 
 @pytest.mark.long
-def test_an_encoder_asks_for_a_range_and_does_not_crop_a_regression(tmp_path, caplog):
-    assert fit(SENSOR, net="tabular", columns=ENCODER).data.encoders["x"].processor.shorter_side
-    assert "16-bit values from 170 to 233" in caplog.text
+def test_an_encoder_gets_a_range_for_each_column_and_keeps_it(tmp_path, caplog):
+    scans = [encode(np.uint16(16) * GRAY)] * 8
+    rows = pa.table({"x": SENSOR, "scan": scans, "photo": [encode(GRAY)] * 8, "y": [0, 1] * 4})
+    names = "x", "scan", "photo"
+    spec = DataSpec(names, "y", columns=dict.fromkeys(names, ENCODER["x"]))
+    sparkdl.fit(rows, "tabular", spec, epochs=1, workers=1).save(tmp_path / "model")
+    assert "pixel_range" not in "".join(each.message for each in caplog.records if each.levelname == "WARNING")
+    tuned = sparkdl.fit(rows[:6], "tabular", spec, epochs=1, workers=1, weights=tmp_path / "model")
+    processors = [tuned.data.encoders[name].processor for name in names]
+    assert [each.pixel_range for each in processors] == [(137, 336), (0, 4095), None]
+    assert all(each.shorter_side for each in processors)
+
+
+@pytest.mark.long
+def test_an_encoder_follows_a_given_range_and_does_not_crop_a_regression(tmp_path):
     fit(SENSOR, net="tabular", loss="mse", columns=ENCODER, pixel_range=[100, 400]).save(tmp_path / "model")
     processor = sparkdl.load(tmp_path / "model").data.encoders["x"].processor
     assert (processor.shorter_side, processor.pixel_range) == (None, (100, 400))
