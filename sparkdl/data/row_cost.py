@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind, select_pretrained
+from sparkdl.data.tabular.kinds.speech import Speech
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
     frozen = [encoder for encoder in encoders.values() if encoder.weights]
     operations = network_operations + sum(each.net.estimate_cost(each.in_shape).work for each in frozen)
     if sounds := {name: kind for name, kind in kinds.items() if kind.modality == "audio"}:
-        return _weigh_recordings(operations, sounds, spec.has_answers)
+        return _weigh_recordings(operations, sounds)
     chat = next((kind for kind in kinds.values() if isinstance(kind, Chat)), None)
     answer_tokens = 0 if chat is None else min(chat.max_new_tokens, ANSWER_TOKENS)
     if chat is not None and chat.is_loaded and chat.get_encoder().is_encoder_decoder:
@@ -99,8 +100,9 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
     return replace(cost, text_chars=texts, is_sampled=chat is not None and chat.temperature > 0)
 
 
-def _weigh_recordings(operations: float, kinds: Mapping[str, PretrainedKind], transcribes: bool) -> RowCost:
+def _weigh_recordings(operations: float, kinds: Mapping[str, PretrainedKind]) -> RowCost:
     """Build the `RowCost` of columns of recordings, from the `operations` of a whole window."""
+    transcribes = any(isinstance(kind, Speech) for kind in kinds.values())
     limits = {
         name: WINDOW_CHARS if kind.is_fine_tuned and not transcribes else math.inf for name, kind in kinds.items()
     }

@@ -22,11 +22,20 @@ def test_a_folder_is_transcribed_by_transform_and_sql(spark, model, tmp_path):
     for i, name in enumerate(["0.wav", "1.flac", "2.mp3", "3.ogg"]):
         (tmp_path / name).write_bytes(encode(make_sound(1 + i, i), name[2:].upper()))
     files = read_files(spark, str(tmp_path))
-    rows = model.transform(files).orderBy("path").toPandas()
+    rows = model.transform(files).orderBy("audio").toPandas()
     assert rows["prediction"].tolist() == model.predict(str(tmp_path)).tolist()
     assert [len(spans) for spans in rows["spans"]] == list(map(len, model.predict_labels(str(tmp_path))))
     spark.udf.register("transcribe", model.predict_udf())
-    selected = files.orderBy("path").selectExpr("transcribe(audio)").collect()
+    contents = spark.read.format("binaryFile").load(str(tmp_path))
+    assert [
+        row.prediction
+        for row in sparkdl.from_pretrained(WHISPER)
+        .with_generation(return_timestamps=True)
+        .transform(contents)
+        .orderBy("path")
+        .collect()
+    ] == rows["prediction"].tolist()
+    selected = files.orderBy("audio").selectExpr("transcribe(audio)").collect()
     assert [text for (text,) in selected] == rows["prediction"].tolist()
 
 

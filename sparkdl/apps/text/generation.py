@@ -13,6 +13,8 @@ from sparkdl import nn
 from sparkdl._base.logs import inform
 from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Shape
+from sparkdl.apps.text.networks import find_decoder
+from sparkdl.apps.text.transcripts import TranscriptDecoder
 from sparkdl.data import Chat, DataInfo, Speech
 from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME
@@ -82,8 +84,6 @@ class Generation(Task):
 
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
         if isinstance(kind := data.spec.columns.get(data.spec.features[0]), Speech):
-            from sparkdl.apps.text.transcripts import TranscriptDecoder
-
             return TranscriptDecoder((), name=data.spec.features[0], kind=kind)
         return AnswerDecoder((), kind=get_chat_kind(data.spec))
 
@@ -221,15 +221,6 @@ def get_chat_kind(spec: DataSpec) -> Any:
 def get_mean_tokens(data: DataInfo) -> tuple[float, ...]:
     """Return the mean number of answer tokens and of all tokens per training row."""
     return USUAL_TOKENS if data.target_scale is None else data.target_scale[0]
-
-
-def find_decoder(net: Network) -> tuple[nn.TextDecoder, Params]:
-    """Return the language model in a network, and its nested parameters."""
-    ((prefix, decoder, _),) = find_encoders(net.model.net, net.model.in_shape).values()
-    p = net.model.layout.view_by_layer(net.params)
-    for name in prefix.split("/")[:-1]:
-        p = p[name]
-    return cast(nn.TextDecoder, decoder), p
 
 
 GENERATION = Generation()

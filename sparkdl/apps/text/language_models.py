@@ -21,8 +21,8 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetune import name_encoder_weights
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
-from sparkdl.apps.text.generation import GENERATION, find_decoder, get_chat_kind, get_mean_tokens
-from sparkdl.apps.text.networks import build_named_model
+from sparkdl.apps.text.generation import GENERATION, get_chat_kind, get_mean_tokens
+from sparkdl.apps.text.networks import build_named_model, find_decoder
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import Chat, DataInfo, ShardHandle
 from sparkdl.data.conventions.chats import awaits_answer, parse_chat

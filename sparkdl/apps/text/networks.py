@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
+from typing import cast
 
 from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
@@ -14,8 +15,11 @@ from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn.bags import get_first_bag
+from sparkdl.nn.layer import Params
+from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layers.tabular import escape_column_name
 from sparkdl.nn.layers.text_readers import TextReader
+from sparkdl.tasks.lifecycle import Network
 
 BAG_DIM = 64
 BAG_DROPOUT = 0.6
@@ -91,6 +95,15 @@ def build_named_model(info: DataInfo, in_shape: Shape, outputs: int) -> nn.Layer
     separators, has_types = kind.get_tokenizer().describe_pairs()
     body = replace(body, segments=has_types and body.token_types > 1)
     return nn.Sequential([nn.PairEncoder(body, encoder.in_shape[0], separators), nn.Dense(outputs)])
+
+
+def find_decoder(net: Network) -> tuple[nn.TextDecoder, Params]:
+    """Return the language model in a network, and its nested parameters."""
+    ((prefix, decoder, _),) = find_encoders(net.model.net, net.model.in_shape).values()
+    p = net.model.layout.view_by_layer(net.params)
+    for name in prefix.split("/")[:-1]:
+        p = p[name]
+    return cast(nn.TextDecoder, decoder), p
 
 
 def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:

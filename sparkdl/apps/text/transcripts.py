@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.apps.text.generation import find_decoder
+from sparkdl.apps.text.networks import find_decoder
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.tabular.kinds.audio import iter_recordings, open_recording
 from sparkdl.data.tabular.kinds.speech import Speech

@@ -20,6 +20,7 @@ REFUSED = "refused"
 STAND_INS = {
     "sentence-transformers/all-MiniLM-L6-v2": "bert",
     "facebook/dinov2-small": "resnet",
+    "openai/whisper-base": "whisper",
     "HuggingFaceTB/SmolLM2-135M-Instruct": "llama",
 }
 KIND_OPTIONS = ("format", "unit", "amounts", "padding", "length")

@@ -7,6 +7,7 @@ import pandas as pd
 import pyarrow as pa
 
 from sparkdl.data import DataFiles
+from tests.support import speech
 from tests.support.layouts import write_files, write_photos_and_masks, write_table
 from tests.support.pictures import encode
 
@@ -131,6 +132,27 @@ def contains(*values):
 
 def pictures(rng, count=24):
     return [encode(each) for each in rng.integers(0, 2, (count, 8, 8), np.uint8)]
+
+
+def sounds(rng, count=24):
+    return [speech.encode(speech.make_sound(0.1, seed)) for seed in range(count)]
+
+
+def beside_sounds(label, **columns):
+    """Describe a CSV file of 24 rows beside the files clips/0.wav to clips/23.wav."""
+
+    def make(rng):
+        Path("data/clips").mkdir(parents=True)
+        for i, file in enumerate(sounds(rng)):
+            Path(f"data/clips/{i}.wav").write_bytes(file)
+        return write_table(Path("data/rows.csv"), **columns), {"label": label}
+
+    return make
+
+
+def transcribed(label, texts):
+    """Describe 24 recordings with these labels, for Whisper."""
+    return lambda rng: (pa.table({"x": sounds(rng), label: texts}), {"net": "openai/whisper-base", "label": label})
 
 
 def vectors(size, stored):

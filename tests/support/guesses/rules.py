@@ -269,6 +269,15 @@ KINDS = {
             "ages": beside_images("y", x=range(24), y=[0, 1] * 12),
         },
     ),
+    "audio files": Rule(
+        r"(x|file|id): Audio",
+        takes={
+            "bytes": frame(x=inputs.sounds, y=[0, 1] * 12),
+            "paths": inputs.beside_sounds("y", file=spell("clips/{}.wav", range(24)), y=[0, 1] * 12),
+            "ids": inputs.beside_sounds("y", id=range(24), y=[0, 1] * 12),
+        },
+        leaves={"repeated ids": inputs.beside_sounds("y", id=[*range(12)] * 2, z=PRICES[:24], y=[0, 1] * 12)},
+    ),
     "keys": Rule(
         r"^(?!.*(key|index|income|price): )",
         takes={
@@ -286,6 +295,14 @@ KINDS = {
     ),
 }
 TASKS = {
+    "transcripts": Rule(
+        r"^generation",
+        takes={
+            "distinct texts": inputs.transcribed("y", [f"line {i}" for i in range(24)]),
+            "by name": inputs.transcribed("sentence", ["yes", "no"] * 12),
+        },
+        leaves={"commands": inputs.transcribed("y", ["go to the left", "go to the right"] * 12)},
+    ),
     "regression": Rule(
         r"^values",
         takes={

@@ -46,6 +46,8 @@ SETTINGS = {
         ("repeated ids", kind("image", "id", encoder="facebook/dinov2-small")),
         ("paths", kind("category", "file")),
     ),
+    "audio files": (("repeated ids", kind("audio", "id")), ("paths", kind("category", "file"))),
+    "transcripts": (("commands", task("generation")), ("by name", CLASSES)),
     "keys": (("incomes beside lists", {"exclude": "income"}), ("saved index", {"features": ["index", "x"]})),
     "regression": (("few integers", task("regression")), ("many integers", CLASSES)),
     "class numbers": (("ages of authors", CLASSES), ("texts", task("regression"))),

@@ -12,7 +12,7 @@ import pytest
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.apps.text.generation import find_decoder
+from sparkdl.apps.text.networks import find_decoder
 from sparkdl.cli.commands import predict
 from sparkdl.data import Audio, Speech
 from sparkdl.errors import ConfigError, DataError, SparkdlError

@@ -104,6 +104,8 @@ LIBRARIES = {
     "filelock": {"compiled"},
     "matplotlib": {"_base", "storage", "api", "lake", "train", "planner"},
     "PIL": {"_base"},
+    "soundfile": {"_base"},
+    "soxr": {"_base"},
     "python_calamine": {"data"},
     "onnx": {"nn"},
     "onnxruntime": {"api"},
