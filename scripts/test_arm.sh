@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Run tests/arm and selected kernel tests on an emulated Neoverse N1, the core of Graviton 2. Arguments go to pytest.
-# It needs Debian 12 on x86-64, and installs nothing outside its own folder. Emulation shows neither ARM's speed nor its
-# weaker memory ordering, and the tests cannot start another Python.
+# It needs micromamba and Debian 12 on x86-64, and installs nothing outside its own folder. Emulation shows neither ARM's
+# speed nor its weaker memory ordering, and the tests cannot start another Python.
 set -eu
 cd "$(dirname "$0")/.."
 project=$PWD
 tools=${SPARKDL_ARM_TOOLS:-$PWD/.venv-arm}
-packages=(filelock numba numpy pandas pyarrow safetensors threadpoolctl tqdm jinja2 typing-extensions cryptography
-  pytest pytest-timeout hypothesis)
+packages=(filelock numba numpy pandas pyarrow safetensors threadpoolctl tqdm jinja2 cryptography pytest
+  pytest-timeout hypothesis)
 
 install() { # qemu, Python and the packages, into the current folder
   local apt=(apt-get -qq -y -o "Dir::State::lists=$PWD/apt/lists" -o "Dir::State::status=$PWD/apt/status"
@@ -16,15 +16,17 @@ install() { # qemu, Python and the packages, into the current folder
   mkdir -p apt/lists/partial apt/archives/partial
   touch apt/status
   "${apt[@]}" update
-  "${apt[@]}" install --download-only --no-install-recommends python3.11 libstdc++6 libgomp1
+  "${apt[@]}" install --download-only --no-install-recommends libc6 libstdc++6 libgomp1
   "${apt[@]}" download qemu-user-static:amd64
   for archive in apt/archives/*.deb qemu-user-static_*.deb; do dpkg -x "$archive" sysroot; done
   rm -r apt qemu-user-static_*.deb
+  CONDA_OVERRIDE_GLIBC=2.36 micromamba create -qy -p "$PWD/python" --platform linux-aarch64 --override-channels \
+    -c conda-forge python=3.14
   "$project/.venv/bin/python" -m pip install -qq --disable-pip-version-check --no-compile --target site \
-    --only-binary :all: --python-version 3.11 --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64 \
+    --only-binary :all: --python-version 3.14 --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64 \
     -c "$project/constraints.txt" "${packages[@]}"
   # Bytecode is portable, and slow to compile under emulation.
-  "$project/.venv/bin/python" -m compileall -qq -j 2 -x '/tests?/' sysroot/usr/lib/python3.11 site || true
+  "$project/.venv/bin/python" -m compileall -qq -j 2 -x '/tests?/' python/lib/python3.14 site || true
 }
 
 wanted=$(echo "${packages[@]}" | cat - constraints.txt | sha256sum)
@@ -36,13 +38,13 @@ if [ "$(cat "$tools/installed" 2>/dev/null)" != "$wanted" ]; then
   echo "$wanted" >"$tools/installed"
 fi
 
-export PYTHONHOME=$tools/sysroot/usr PYTHONPATH=$tools/site:$project NUMBA_CACHE_DIR=$tools/kernels OMP_NUM_THREADS=1
+export PYTHONPATH=$tools/site:$project NUMBA_CACHE_DIR=$tools/kernels OMP_NUM_THREADS=1
 # qemu may show the host's /proc/cpuinfo.
 export NUMBA_CPU_NAME=neoverse-n1 NUMBA_CPU_FEATURES=+neon,+fp-armv8
 unset PYTHONDONTWRITEBYTECODE
 
 run_tests() {
-  "$tools/sysroot/usr/bin/qemu-aarch64-static" -cpu neoverse-n1 -L "$tools/sysroot" "$tools/sysroot/usr/bin/python3.11" \
+  "$tools/sysroot/usr/bin/qemu-aarch64-static" -cpu neoverse-n1 -L "$tools/sysroot" "$tools/python/bin/python3.14" \
     -m pytest -q "$@"
 }
 
