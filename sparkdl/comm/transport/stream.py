@@ -17,7 +17,7 @@ from sparkdl.errors import SparkdlError
 PARTS = 10  # number of intervals into which a timeout is split
 KEEPALIVE_S = 60  # there may be no data for hours, and firewalls forget connections that are idle for some minutes
 
-Buffer = Any  # bytes, memoryview or contiguous 1-D array; NumPy types arrays as buffers only from Python 3.12
+Buffer = Any  # bytes, memoryview or contiguous 1-D array; collections.abc.Buffer has no length
 Tls = Callable[[bool], ssl.SSLContext]  # makes the context of a connection, given server_side
 
 
