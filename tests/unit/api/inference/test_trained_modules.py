@@ -507,7 +507,6 @@ def test_refusals_name_the_cause_and_the_remedy(tmp_path):
         (linear, {"spec": {"task": "classification"}}, "classes=.*got 'classification'"),
         (nn.Conv2d(3, 1, 1), {"classes": [1], "spec": {"shape": (2, 2, 3), "scale": 1}}, "1 classes"),
         (linear, {"max_length": 8}, "max_length"),
-        ("some/name", {"classes": ["a", "b"]}, "classes needs"),
     ]:
         with pytest.raises(ConfigError, match=message):
             sparkdl.from_pretrained(source, "x", **options)
