@@ -88,6 +88,27 @@ def test_a_key_with_few_values_still_holds_out_one_of_them(spark, tmp_path):
     assert not {*held_out.z} & {*train.z}
 
 
+@pytest.mark.long
+def test_a_row_of_daily_snapshots_is_held_out_in_all_of_them_or_in_none(spark, tmp_path):
+    rows = make_rows(0, 900).query("id % 3 > 0")
+    lake = Lake(spark, tmp_path, {})
+    manifest = None
+    learned = set()
+    for day in (1, 2, 3):  # the first run cannot know of the snapshots, and the last knows from the manifest
+        lake.write(day, rows[: 450 + 50 * day])
+        manifest, train, held_out = lake.split(manifest)
+        learned |= {*train.id}
+        assert (held_out.day == day).sum() > 15
+        assert not {*held_out.id} & learned
+
+
+@pytest.mark.long
+def test_shops_with_new_labels_every_day_are_no_snapshots(spark, tmp_path):
+    shops = pd.DataFrame({"id": range(1000), "x": range(1000)})
+    days = {day: shops.assign(y=1.0 * (np.random.default_rng(day).random(1000) < 0.02)) for day in (1, 2)}
+    assert Lake(spark, tmp_path, days).split()[1].x.nunique() > 985
+
+
 @pytest.mark.parametrize("change", ["labels", "append", "add feature", "drop feature", "fraction"])
 @pytest.mark.long
 def test_a_learned_row_is_never_held_out(spark, tmp_path, change):

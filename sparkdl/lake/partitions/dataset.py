@@ -7,7 +7,7 @@ import math
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -28,6 +28,7 @@ from sparkdl.lake.partitions.appends import find_appended_partitions
 from sparkdl.lake.partitions.holdout import (
     DRAW,
     add_draws,
+    are_snapshots,
     build_holdout_filter,
     build_sample_filter,
     count_up_to,
@@ -175,7 +176,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._last_read = manifest, window
         if isinstance(self._source, FileSource):
             self._source.info = info and self._task.describe_input(info).info
-        splits = manifest.splits or self._choose_splits(manifest)
+        splits = manifest.splits or self._link_snapshots(self._choose_splits(manifest), manifest, window)
         needed = {name for split in splits.values() for name in split.columns}
         needed.update(*(trained.columns for trained in manifest.earlier))
         self._optional_columns = tuple(sorted(needed - {*self._columns, PARTITION}))
@@ -294,6 +295,22 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         splits |= {value: split if split.fraction else own._replace(fraction=0.0) for value, split in inherited.items()}
         return splits
 
+    def _link_snapshots(self, splits: dict[str, Split], manifest: Manifest, window: TrainingWindow) -> dict[str, Split]:
+        """Give new partitions the same `Split.origin` if the lake's first runs have found them to be snapshots."""
+        spec = self._config.data.spec
+        if spec.key or not splits:
+            return splits
+        learned = {value for trained in manifest.earlier for value in trained.partition_values}
+        origin = next((split.origin for split in splits.values() if split.origin), "")
+        latest = sorted({*window.train, *window.replay}, key=manifest.to_sort_key)[-2:]
+        if len(learned) < len(latest) == 2:
+            features = [name for name in splits[latest[-1]].columns if name != PARTITION]
+            with suppress(DataError, *SPARK_ERRORS):  # reported when the rows are read for training
+                rows = self._read_partitions(manifest, latest)
+                if are_snapshots(rows, self._lake.partition, features, spec.label_columns):
+                    origin = min(learned, default=latest[0])
+        return {value: split if value in learned else split._replace(origin=origin) for value, split in splits.items()}
+
     def _size_splits(self, splits: Mapping[str, Split], window: TrainingWindow, holdout: DataFrame) -> dict[str, Split]:
         """Narrow the splits to `evaluation.holdout_fraction`, or to what gives the comparison enough rows."""
         fraction = raised = self._config.evaluation.holdout_fraction
@@ -307,8 +324,10 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             if self._config.data.spec.key and not count_up_to(candidates.where(F.col(DRAW) < raised), 1):
                 raised = include_first_key(candidates) or raised
         sized = {}
+        is_linked = any(split.origin for split in splits.values())
         for value, split in splits.items():
-            limit = raised if value in window.known or split.is_key else fraction  # a key's rows stay together
+            # The rows of a key stay together, and so do the copies in snapshots.
+            limit = raised if value in window.known or split.is_key or is_linked else fraction
             is_readable = {*split.columns} <= {*holdout.columns}
             sized[value] = split._replace(fraction=min(split.fraction, limit) if is_readable else 0.0)
         return sized

@@ -8,7 +8,7 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark.columns import match_columns
+from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.data.spec import DataSpec
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, RESOLUTION, add_partition_values
@@ -17,6 +17,8 @@ from sparkdl.lake.sources.expressions import build_partition_filter, content_has
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 
 DRAW = "__draw"  # column with a uniform number in [0, 1), plus 1 for a row that is never held out
+MIN_RECURRING = 0.1  # share of the distinct rows of two snapshots that both have
+MAX_RELABELED = 0.1  # share of those rows whose label differs, relative to that of unrelated rows
 
 
 def inherit_splits(
@@ -57,6 +59,7 @@ def add_draws(
     draw = F.lit(1.0)
     identity = F.lit(None).cast("long")
     skips_copies = F.lit(False)
+    origin = F.col(PARTITION)
     groups = group_splits({value: split._replace(fraction=0.0) for value, split in splits.items()})
     for split, values in groups.items():
         is_own = build_partition_filter(lake.partition, values, lake.type)
@@ -65,7 +68,9 @@ def add_draws(
             identity = F.when(is_own, content_hash(df, split.columns)).otherwise(identity)
         if split.skips_copies:
             skips_copies |= is_own
-    df = df.withColumn(DRAW, draw)
+        if split.origin:
+            origin = F.when(is_own, split.origin).otherwise(origin)
+    df = add_partition_values(df.withColumn(PARTITION, origin).withColumn(DRAW, draw), lake)
     if all(split.is_key for split in groups) or not (is_read_once or _has_copies(df, identity)):
         return df.drop(*absent)
     copies = Window.partitionBy(PARTITION, identity)
@@ -75,6 +80,30 @@ def add_draws(
     is_copy = identity.isNotNull() & (F.count("*").over(copies) > 1)
     draw = F.when(is_copy, draw + skips_copies.cast("double")).otherwise(F.col(DRAW))
     return df.withColumn(DRAW, draw).drop(*absent)
+
+
+def are_snapshots(df: DataFrame, partition: str, features: Collection[str], labels: Collection[str]) -> bool:
+    """Return whether many rows of the two partitions in `df` occur in both, with the same features and labels.
+
+    Equal features alone do not show that, as a shop has a new label every day.
+    """
+    label = content_hash(df, labels)
+    value = quote_column(partition)
+    distinct = df.groupBy(content_hash(df, features)).agg(
+        F.min(label).alias("label"),
+        (F.min(value) != F.max(value)).alias("recurs"),
+        (F.min(label) != F.max(label)).alias("differs"),
+    )
+    by_label = distinct.groupBy("label").agg(
+        F.count("*").alias("rows"),
+        F.count_if("recurs").alias("recurring"),
+        F.count_if(F.col("recurs") & F.col("differs")).alias("relabeled"),
+    )
+    sums = by_label.agg(F.sum("rows"), F.sum(F.pow("rows", 2)), F.sum("recurring"), F.sum("relabeled"))
+    ((rows, squares, recurring, relabeled),) = sums.collect()
+    if not rows or recurring < MIN_RECURRING * rows:
+        return False
+    return bool(relabeled < MAX_RELABELED * recurring * (1 - squares / rows**2))
 
 
 def build_holdout_filter(lake: LakeConfig, splits: Mapping[str, Split]) -> Column:

@@ -22,16 +22,18 @@ class Split(NamedTuple):
         is_key: Whether rows with equal `columns` stay together. Otherwise each is drawn on its own.
         skips_copies: Whether duplicates in `columns` are never held out, because it is unknown which of them were
             trained on.
+        origin: The partition value that is hashed in place of the row's own, so that snapshots hold out the same rows.
     """
 
     columns: tuple[str, ...] = ()
     fraction: float = 0.0
     is_key: bool = False
     skips_copies: bool = False
+    origin: str = ""
 
     def intersect(self, other: Split) -> Split:
         """Return a split that holds out only rows that both `self` and `other` hold out."""
-        if (self.columns, self.is_key) != (other.columns, other.is_key):
+        if (self.columns, self.is_key, self.origin) != (other.columns, other.is_key, other.origin):
             return Split()
         skips_copies = self.skips_copies or other.skips_copies
         return self._replace(fraction=min(self.fraction, other.fraction), skips_copies=skips_copies)
