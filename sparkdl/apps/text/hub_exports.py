@@ -19,7 +19,6 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.pretrained._chat_config import GENERATION_CONFIG
 from sparkdl.pretrained.adapters import serialize_adapters
 from sparkdl.pretrained.decoders import describe_generation
 from sparkdl.pretrained.encoder import publish_model
@@ -62,7 +61,7 @@ def _save_language_model(
     kind = get_chat_kind(model.data.spec)
     encoder = kind.get_encoder() if adapter_only else get_encoder(model, None)
     if encoder.is_encoder_decoder:
-        encoder = replace(encoder, configs={**encoder.configs, GENERATION_CONFIG: kind.describe_settings()})
+        encoder = replace(encoder, configs={**encoder.configs, "generation_config.json": kind.describe_settings()})
     else:
         encoder = replace(encoder, configs=describe_generation(encoder.configs, kind.max_new_tokens, kind.temperature))
     if adapter_only:

@@ -12,7 +12,6 @@ from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
 from sparkdl.errors import ConfigError, InvalidValueError
 
 if TYPE_CHECKING:
-    from sparkdl.nn.search import Search
     from sparkdl.pretrained import Encoder
 
 SEARCH_OPTIONS = (
@@ -62,8 +61,8 @@ class GeneratingKind(PretrainedKind):
         kind.build_search()  # checks the combination
         return kind
 
-    def build_search(self) -> Search:
-        """Return the search of an encoder-decoder model: its own settings, changed by the options of this kind.
+    def build_search(self) -> Any:
+        """Return the `Search` of an encoder-decoder model: its own settings, changed by the options of this kind.
 
         :meta private:
         """
