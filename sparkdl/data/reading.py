@@ -47,6 +47,8 @@ class ReadingOptions(NamedTuple):
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
         cleans_tables: Whether rows of units and totals are skipped, and codes and thousands in files are recognized.
         crops_arrays: Whether `data.crop_fraction` also applies to arrays and ONNX inputs.
+        skips_unused_parameters: Whether momentum and weight decay skip the branches of a PyTorch module that a step
+            does not take.
     """
 
     adapts_encodings: bool = True
@@ -80,3 +82,4 @@ class ReadingOptions(NamedTuple):
     splits_by_prompt: bool = True
     cleans_tables: bool = True
     crops_arrays: bool = True
+    skips_unused_parameters: bool = True

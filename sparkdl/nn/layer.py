@@ -317,6 +317,14 @@ class Layer(ABC):
         """
         return []
 
+    @property
+    def optional_params(self) -> Collection[str]:
+        """The names of the parameters that only some training steps use.
+
+        :meta private:
+        """
+        return ()
+
     def count_imported_batch_norms(self, frozen: Collection[str]) -> int:
         """Count the operators that use batch statistics while the parameters `frozen` are constant.
 

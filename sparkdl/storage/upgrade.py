@@ -70,6 +70,7 @@ LATER_READING = (
     "cleans_tables",
     "crops_arrays",
     "groups_copies",
+    "skips_unused_parameters",
     "splits_by_prompt",
 )
 NGRAM_WORDS = 1000  # that the numbered versions read of a text by default

@@ -140,19 +140,34 @@ def _prepare_step(
     if (own_step := own.step) is not None:
         return lambda params, lr: own_step(mean, lr)
     optimizer = get_optimizer_at(fit_spec, run.step, run.schedule_state)
-    return prepare_optimizer_step(optimizer, mean, run.opt_state, own.segments)
+    return prepare_optimizer_step(fit_spec, optimizer, mean, run.opt_state, own.segments)
 
 
 def prepare_optimizer_step(
-    optimizer: Optimizer, grad: Array, state: State, segments: Sequence[ParameterSegment]
+    fit_spec: FitSpec, optimizer: Optimizer, grad: Array, state: State, segments: Sequence[ParameterSegment]
 ) -> Callable[[Array, float], None]:
     """Return the function of (params, lr) that runs one step of `optimizer`.
 
     Any communication happens here, before the state changes, so that a rank's state is whole if another rank fails.
     """
-    if type(optimizer) is Muon:  # a subclass may override `step`
-        return optimizer._prepare_step(grad, state, segments)
-    return lambda params, lr: optimizer.step(params, grad, state, lr, segments)
+    unused = []
+    if (optional := fit_spec.model.net.optional_params) and fit_spec.info.spec.reading.skips_unused_parameters:
+        places = (slice(s.start, s.stop) for s in segments if s.name in optional)
+        unused = [place for place in places if not grad[place].any()]
+    muon_step = optimizer._prepare_step(grad, state, segments) if type(optimizer) is Muon else None
+
+    def step(params: Array, lr: float) -> None:
+        # As in PyTorch, a parameter without a gradient keeps its value and its optimizer state.
+        views = [vec[place] for place in unused for vec in (params, *(state[name] for name in state.keys() - {"t"}))]
+        kept = [view.copy() for view in views]
+        if muon_step is None:  # also for a subclass of Muon, which may override `step`
+            optimizer.step(params, grad, state, lr, segments)
+        else:
+            muon_step(params, lr)
+        for view, values in zip(views, kept, strict=True):
+            view[:] = values
+
+    return step
 
 
 def check_finite_or_record_skip(fit_spec: FitSpec, run: TrainState, loss: float, norm: float) -> bool:

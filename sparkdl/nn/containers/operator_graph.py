@@ -259,6 +259,12 @@ class OperatorGraph(Layer):
         products = (step for step in self.steps if step.operator in DENSE.values())
         return sorted({name for step in products for name in iter_references(step.args[1])})
 
+    @cached_property
+    def optional_params(self) -> Collection[str]:
+        programs = [self.training_steps or self.steps, *(b.steps for b in self.branches if b.train and b.steps)]
+        used = [{name for step in steps for name in iter_references(step.args)} for steps in programs]
+        return {v.name for v in self.variables if v.role == "parameter"} - set.intersection(*used)
+
     def list_constant_names(self) -> list[str]:
         return [v.name for v in self.variables if v.role == "constant" and not v.data]
 

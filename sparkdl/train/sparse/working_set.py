@@ -206,7 +206,7 @@ class EmbeddingWorkingSet:
             state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
             inside = [s for s in self.layout.segments if local.start <= s.start < local.stop]
             segments = [s._replace(start=s.start - local.start, stop=s.stop - local.start) for s in inside]
-            step = prepare_optimizer_step(optimizer, mean_grad[local.start : local.stop], state, segments)
+            step = prepare_optimizer_step(fit_spec, optimizer, mean_grad[local.start : local.stop], state, segments)
             prepared.append((step, state, params, views, pieces, rows))
         for step, state, params, views, pieces, rows in prepared:
             with update_average(state, params, run.step, fit_spec.training.ema_decay):
