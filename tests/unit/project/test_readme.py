@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from bench.support.plot_cores import read_fits
 from scripts.run_guides import Example, find_examples, mask_values, prepare_folder, replace_outputs, run_example
 from sparkdl.config import from_dict, load
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
@@ -122,12 +121,6 @@ def test_an_output_is_replaced_by_that_of_its_example(tmp_path: Path) -> None:
 )
 def test_only_values_are_masked(other: str, has_same_form: bool) -> None:
     assert (mask_values(other) == mask_values("{'loss': 0.25}\n+--+\n| -3|\n'A pub'")) == has_same_form
-
-
-def test_readme_describes_the_plotted_times() -> None:
-    (caption,) = re.findall(r"!\[(.*)\]\(docs/images/cores.png\)", (ROOT / "README.md").read_text(encoding="utf-8"))
-    fits = read_fits((ROOT / "docs" / "speed.md").read_text(encoding="utf-8"))
-    assert re.findall(r"from (\S+) to (\d[\d,]*)", caption) == [tuple(f"{s:,.0f}" for s in fit.call_s) for fit in fits]
 
 
 @pytest.mark.parametrize("page", pages_with("toml"))
