@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import weakref
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -54,14 +55,17 @@ class OptunaSearch(base._CheckedSampler):
             raise InvalidValueError(f"sampler must be one of {', '.join(known)}; got {self.sampler!r}.")
         with reraise_as(InvalidValueError, f"OptunaSearch options must be arguments of {self.sampler}", TypeError):
             sampler = sampler_class(**{"seed": problem.seed, **self.options})
+        storage = None if self.storage is None else optuna.storages.RDBStorage(self.storage)
         verbosity = optuna.logging.get_verbosity()
         optuna.logging.set_verbosity(optuna.logging.WARNING)  # silences the "study created" message
         try:
             study = optuna.create_study(
-                storage=self.storage, study_name=self.study, sampler=sampler, load_if_exists=self.storage is not None
+                storage=storage, study_name=self.study, sampler=sampler, load_if_exists=storage is not None
             )
         finally:
             optuna.logging.set_verbosity(verbosity)
+        if storage is not None:
+            weakref.finalize(study, storage.engine.dispose)  # Optuna never closes its connections
         return _OptunaStudyAdapter(study, problem, self.trials)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from pathlib import Path
 
@@ -33,8 +34,11 @@ def test_resumed_search_reports_earlier_trials_to_optuna(tmp_path: Path) -> None
         finished = play(sampler, PROBLEM, cost, done=before)
         assert finished[:5] == before
         assert [f.trial.number for f in finished] == list(range(9))
-    study = optuna.load_study(study_name="sparkdl", storage=storage)
+    database = optuna.storages.RDBStorage(storage)
+    study = optuna.load_study(study_name="sparkdl", storage=database)
     values = {t.user_attrs["sparkdl_trial"]: t.value for t in study.trials if t.state.name == "COMPLETE"}
+    database.engine.dispose()
+    gc.collect()  # an unclosed database warns
     expected = {f.trial.number: f.cost for f in finished if f.trial.number != 2}
     assert {n: values.get(n) for n in expected if n < 8} == {n: c for n, c in expected.items() if n < 8}
 
