@@ -69,9 +69,9 @@ def load_transformers(name: str, language: str | None, batch_size: int) -> Trans
     def transcribe(files: list[bytes]) -> list[str]:
         texts = []
         for start in range(0, len(files), batch_size):
-            tokens = model.generate(
-                **compute_features(processor, files[start : start + batch_size], "pt"), language=language
-            )
+            inputs = compute_features(processor, files[start : start + batch_size], "pt")
+            is_long = inputs.input_features.shape[2] > 3000
+            tokens = model.generate(**inputs, language=language, return_timestamps=is_long)
             texts += processor.batch_decode(tokens, skip_special_tokens=True)
         return [text.strip() for text in texts]
 

@@ -43,6 +43,7 @@ def from_pretrained(
     of transformers' `pipeline`. A reranker has one output, the probability of a match. A language model generates
     greedy answers; see `TrainedModel.with_generation`. A model without a head predicts embeddings. A row whose inputs
     are all null gets no prediction. With `classes`, an NLI model or an embedding model labels texts without training.
+    Whisper transcribes recordings.
 
     A module or an ONNX file predicts its outputs in evaluation mode, or probabilities if you pass `classes`. The module
     is not modified, and scoring needs neither PyTorch nor ONNX. A module also takes lists of varying length. They are
@@ -59,10 +60,10 @@ def from_pretrained(
     Args:
         name: A name on the Hugging Face Hub, a folder of transformers, a `torch.nn.Module` or an .onnx file. Folders
             and files may be on a store.
-        features: For a name, the column of texts, lists of words, chats or image files, or two columns of texts for a
-            pair. By default, each call reads "text" (and "text_pair"), "image" or "prompt", or else the only suitable
-            column. For a module or an ONNX file, the columns are bound to its inputs by name or in order, as in `fit`,
-            and default to "features" or to the names of the file's inputs. You can also pass `spec` in this position.
+        features: For a name, the column of texts, lists of words, chats, images or audio, or two columns of texts for a
+            pair. By default, each call reads "text" (and "text_pair"), "image", "audio" or "prompt", or else the only
+            suitable column. For a module or an ONNX file, the columns are bound to its inputs by name or in order, as
+            in `fit`, and default to "features" or to the names of the file's inputs. You can also pass `spec` here.
         label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
             language model it defaults to none, so that the chats hold their own answers.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.

@@ -365,7 +365,7 @@ def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: Dat
     if not used:
         raise DataError(
             f"{source} has no usable feature besides the label {data.spec.label_name!r}. Features must be numbers, "
-            "strings, timestamps, lists or images."
+            "strings, timestamps, lists, images or recordings."
         )
     names = [c.name for c in used if c.holds == "file names" and c.is_distinct and c.kind == "category"]
     if names and not given.has_columns and all(column.is_row_id or column.name in names for column in used):

@@ -46,7 +46,7 @@ def test_each_split_is_found_and_read(tmp_path, name):
     ("pattern", "message"),
     [
         ("{dog,rain}/#.mp4", "videos.*dog/0.mp4"),
-        ("calls/#.wav", "audio files without labels"),
+        ("{train,test}/#.wav", "audio files without labels"),
         ("{a,b}/#.npy", "array files"),
         ("train/p#/{1,2}.dcm labels.csv", "medical scans"),
         ("{train,valid}/images/#.jpg {train,valid}/labels/#.txt data.yaml", "detection"),
