@@ -25,6 +25,7 @@ from tests.support.replay import rows
 from tests.support.spark_processes import ROOT
 
 PRETRAINED = ROOT / "tests/golden/pretrained"
+WHISPER = str(PRETRAINED / "whisper")
 BERT = str(PRETRAINED / "bert")
 MLP = {"name": "mlp", "hidden": [16, 16]}
 TABULAR = {"name": "tabular", "hidden": 16, "members": 2}
@@ -57,6 +58,7 @@ def describe(make_rows, net, features, label, *programs, spec=(), first=None, **
 table = partial(describe, rows.make_table)
 mixed = partial(describe, rows.make_mixed_table)
 images = partial(describe, rows.make_images)
+sounds = partial(describe, rows.make_sounds)
 
 
 def distribute(strategy, program, net=MLP, make_rows=rows.make_table, **options):
@@ -206,6 +208,8 @@ INPUTS = {
     "png_masks": images(
         {"name": "unet", "filters": [4, 8]}, ["png"], "png_mask", "segmentation", training={"augment": SHIFTS}
     ),
+    "audio": sounds("tabular", ["clip"], "class", "cnn", spec=declare("clip", "audio", encoder=WHISPER)),
+    "speech": sounds(WHISPER, ["clip"], "words", "generation", task="generation", epochs=2),
     "frozen_images": images("tabular", ["png"], "class", "cnn", spec=encode_images()),
     "tuned_images": images("tabular", ["png"], "class", "cnn", spec=encode_images(tune="full"), epochs=2),
     "tensors": mixed(

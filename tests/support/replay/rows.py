@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
+from tests.support import speech
 from tests.support.pictures import draw_squares, encode
 
 ROWS = 211
@@ -100,6 +101,14 @@ def make_images(count=67):
             "png_mask": list(map(encode, masks)),
         }
     )
+
+
+def make_sounds(count=37):
+    """Return recordings of up to 1.2 seconds, with a class and a transcript."""
+    pitches = 300 + 70 * np.arange(count)
+    sounds = (speech.make_sound(0.3 + 0.1 * (i % 10), pitch=pitch) for i, pitch in enumerate(pitches))
+    files = [speech.encode(sound, "FLAC") for sound in sounds]  # a WAV file of floats records when it was written
+    return pd.DataFrame({"clip": files, "class": pitches // 1600, "words": WORDS[pitches // 400]})
 
 
 def write_image_folders():
