@@ -14,8 +14,8 @@ from urllib.parse import quote, unquote, urlsplit
 from sparkdl.errors import ConfigError
 from sparkdl.pretrained._extra import import_optional_module
 
-# Like hf_hub_download, a request is retried only if the cache cannot answer instead.
 MAX_TIMEOUT_S = 2_000_000  # 23 days; a socket's poll takes at most 2**31 milliseconds
+# Like hf_hub_download, a request is retried only if the cache cannot answer instead.
 ONE_ATTEMPT: dict[str, Any] = {"timeout": 10, "max_retries": 0}
 RETRIES: dict[str, Any] = {"timeout": 60, "retry_on_status_codes": (408, 429, 500, 502, 503, 504)}
 RETRY_WAITS_S = (1, 2, 4, 8)

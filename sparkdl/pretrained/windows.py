@@ -7,6 +7,7 @@ also keeps the time linear in the length of the text, and the tokenizer's memory
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +16,6 @@ from sparkdl.errors import DataError
 from sparkdl.pretrained.tokenizer import Tokenizer, build_splitter
 
 USUAL_CHARS_PER_TOKEN = 5
-MAX_TOKENS_PER_SPACE = 3  # a byte-level tokenizer has up to one token for each byte
 ABBREVIATIONS = ("[A-Z]", "Mr|Ms|Dr|St|Jr|vs|cf|al", r"Mrs|Fig|e\.g|i\.e", "Prof")  # grouped by length, for lookbehind
 PERIOD = r"\." + "".join(rf"(?<!\b(?:{names})\.)" for names in ABBREVIATIONS)
 CLOSING = r"""["')\]\u2019\u201d\u00bb\u300d\u300f\uff09]*"""
@@ -23,6 +23,8 @@ CLOSING = r"""["')\]\u2019\u201d\u00bb\u300d\u300f\uff09]*"""
 SENTENCE = rf"(?:{PERIOD}|[!?\u2026\u061f\u06d4\u0964]){CLOSING}\s+|[\u3002\uff01\uff1f]+{CLOSING}\s*|\n\s*\n\s*"
 # From the best to the worst. A line break ranks below a sentence, because lines may be wrapped.
 BREAKS = tuple(map(re.compile, (SENTENCE, r"\n\s*", r"\s+")))
+MAX_STOP_CHARS = 8  # of the punctuation that ends a sentence
+INNER_WORDS = re.compile(r"(?<=\w) \w.*\w(?= \w)", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -55,7 +57,7 @@ class Windows:
         while covered < len(text):
             ahead, tokens = self._read_ahead(text, start, chars, room)
             fitting = tokens.token_to_chars(room)[0] if len(tokens) > room else len(ahead)
-            size = self._choose_size(ahead, covered - start, fitting, is_last=start + fitting == len(text))
+            size = self._choose_size(ahead, tokens, covered - start, fitting, is_last=start + fitting == len(text))
             if not size and start == covered:
                 raise DataError(f"A window must hold a character, but {ahead[0]!r} does not fit. Raise max_length.")
             covered = start + size if size else covered
@@ -73,40 +75,49 @@ class Windows:
                 return ahead, tokens
             chars = 2 * chars
 
-    def _choose_size(self, ahead: str, repeated: int, fitting: int, is_last: bool) -> int:
+    def _choose_size(self, ahead: str, tokens: Any, repeated: int, fitting: int, is_last: bool) -> int:
         """Return the length of a window that exceeds the `repeated` characters, or 0 if no such window fits."""
-        if is_last and self._fits(ahead):
+        if is_last and self._fits(ahead, tokens):
             return len(ahead)
         while fitting > repeated:
             size = max(_find_breaks(ahead, repeated + 1, fitting), default=fitting)
-            if self._fits(ahead[:size]):
+            if self._fits(ahead[:size], tokens):
                 return size
             fitting = size - 1
         return 0
 
-    def _fits(self, window: str) -> bool:
-        """Return whether a window fits both with and without its surrounding whitespace."""
-        stripped = window.strip()
-        spare = self.max_length - self.count_tokens(stripped)
-        if spare >= MAX_TOKENS_PER_SPACE * (len(window) - len(stripped)):
-            return True
-        return spare >= 0 and self.count_tokens(window) <= self.max_length
+    def _fits(self, window: str, tokens: Any) -> bool:
+        """Return whether a window fits with and without its surrounding whitespace. `tokens` start at the window."""
+        ends, inner = self._remove_inner_words(window, tokens)
+        return all(inner + self.count_tokens(text) <= self.max_length for text in {ends, ends.strip()})
+
+    def _remove_inner_words(self, window: str, tokens: Any) -> tuple[str, int]:
+        """Return a window without the words whose tokens do not depend on its ends, and their token count."""
+        keeps_text = self.count_tokens == self.tokenizer.count_tokens and not self.tokenizer.lowercase
+        if not (keeps_text and (match := INNER_WORDS.search(window))):
+            return window, 0
+        before, first, last, after = words = [tokens.char_to_word(i + side) for i in match.span() for side in (-1, 1)]
+        if None in words or before == first or last == after:  # some tokenizers merge across spaces
+            return window, 0
+        count = tokens.word_to_tokens(last)[1] - tokens.word_to_tokens(before)[1]
+        return window[: match.start()] + window[match.end() :], count
 
     def _choose_next_start(self, window: str, tokens: Any, room: int) -> int:
         """Return the offset in a window at which the next one starts."""
-        starts = [start for start, _ in tokens.offsets if start < len(window)] if self.overlap else []
+        count = bisect_left(range(len(tokens)), (len(window),), key=tokens.token_to_chars)
+        repeated = tokens.token_to_chars(max(count - self.overlap, 0))[0] if self.overlap and count else len(window)
         # The second bound keeps the time linear where a few tokens, such as unknown words, have most of the characters.
         least = 1 + len(window) * (room - self.overlap) // (2 * room)
-        earliest = max(min(starts[-self.overlap :], default=len(window)), least)
-        return min(_find_breaks(window, earliest, len(window.rstrip()) - 1), default=len(window))
+        return min(_find_breaks(window, max(repeated, least), len(window.rstrip()) - 1), default=len(window))
 
 
 def _find_breaks(text: str, first: int, last: int) -> Sequence[int]:
     """Return the offsets from `first` to `last` of the best kind of break that occurs there."""
     if first > last:
         return ()
+    earliest = len(text[:first].rstrip()) - MAX_STOP_CHARS
     for pattern in BREAKS:
-        if offsets := [match.end() for match in pattern.finditer(text) if first <= match.end() <= last]:
+        if offsets := [end for match in pattern.finditer(text, earliest) if first <= (end := match.end()) <= last]:
             return offsets
     # A character keeps its combining marks, and an emoji its parts.
     return [end for _, (_, end) in build_splitter(r"\X").pre_tokenize_str(text) if first <= end <= last]
