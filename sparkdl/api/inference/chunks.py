@@ -54,7 +54,7 @@ class Chunker:
 
     def chunk(self, data: Any) -> Any:
         """Return the windows as a Spark or pandas DataFrame if `data` is one, and otherwise as an Arrow table."""
-        data = convert_dicts_to_dataframe(data) if isinstance(data, Mapping) else convert_frame(data)
+        data = convert_dicts_to_dataframe(data) if isinstance(data, Mapping | list) else convert_frame(data)
         if is_spark_frame(data):
             return self.chunk_on_spark(data)
         if is_instance(data, "pandas", "DataFrame"):

@@ -47,10 +47,17 @@ def _choose_features(model: TrainedModel, data: Any) -> tuple[str, ...]:
         is_list = isinstance(data, list | tuple) and len(data) > 0
         return PAIR if is_list and takes_pairs and is_pair(data[0]) else own
     present = rows.schema.names
+    has_windows = len(own) == 1 and encoder.modality in ("text", "chat") and {"chunk", "start", "end"} <= {*present}
+    # A column before "chunk" belongs to the whole document. A later one was made from the windows.
+    if has_windows and select_sources(present[: present.index("chunk")], own):
+        raise DataError(
+            f"The model reads either {own[0]!r} or the windows in 'chunk'; got both. Drop one, or name the input in "
+            "sparkdl.from_pretrained(name, features=...), or with --features."
+        )
     for names in (PAIR if takes_pairs else own, own, own[:1] * (len(present) == 1)):
         if names and all(select_sources(present, [name]) for name in names):
             return names
-    if len(own) == 1 and encoder.modality in ("text", "chat") and {"chunk", "start", "end"} <= {*present}:
+    if has_windows:
         return ("chunk",)
     others = [name for name in present if name not in select_sources(present, info.spec.label_columns)]
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""

@@ -10,6 +10,7 @@ import sparkdl
 from sparkdl import pretrained
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.pretrained.tokenizer import Tokenizer
+from sparkdl.pretrained.windows import Windows
 from tests.support.commands import require_success, run_command
 from tests.support.pretrained import GOLDEN
 
@@ -29,6 +30,18 @@ def model():
 
 def split(model, text, **options):
     return model.chunk({"body": [text]}, "body", **options)["chunk"].tolist()
+
+
+def record_tokenized_sizes(monkeypatch):
+    sizes = []
+    encode = Tokenizer.encode_whole
+
+    def count(self, text, **options):
+        sizes.append(len(text))
+        return encode(self, text, **options)
+
+    monkeypatch.setattr(Tokenizer, "encode_whole", count)
+    return sizes
 
 
 @pytest.mark.parametrize("overlap", [0, 3, 15])
@@ -79,17 +92,34 @@ def test_a_character_keeps_its_combining_marks(model):
 
 @pytest.mark.parametrize("unit", ["my card is bad. ", "a", ".", " ", "東"])
 def test_the_tokenizer_reads_each_character_a_few_times(model, unit, monkeypatch):
-    sizes = []
-    encode = Tokenizer.encode_whole
-
-    def count(self, text, **options):
-        sizes.append(len(text))
-        return encode(self, text, **options)
-
-    monkeypatch.setattr(Tokenizer, "encode_whole", count)
+    sizes = record_tokenized_sizes(monkeypatch)
     split(model, text := unit * (10_000 // len(unit)), overlap=4)
     assert sum(sizes) < 8 * len(text)
     assert max(sizes) <= 64 * 32
+
+
+def test_ordinary_text_is_tokenized_about_once(model, monkeypatch):
+    sizes = record_tokenized_sizes(monkeypatch)
+    split(
+        model, text := "the fee is not good and my card is bad and the fee is wrong and my card is not the fee. " * 50
+    )
+    assert sum(sizes) < 1.9 * len(text)
+
+
+def test_a_tokenizer_that_merges_across_spaces_counts_the_whole_window():
+    vocabulary = {token: i for i, token in enumerate(["a", "b", "c", " ", "ab", "b ", "b c"])}
+    backend = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [("a", "b"), ("b", " "), ("b ", "c")]))
+    tokenizer = Tokenizer(backend.to_str(), 7, prompt="a")  # which splits the first "b c" into three tokens
+    windows = Windows(tokenizer, tokenizer.count_tokens, 7, 100, 0).find(text := "b c " * 9)
+    assert max(tokenizer.count_tokens(text[start:end]) for start, end in windows) <= 7
+
+
+def test_a_column_of_the_whole_document_is_not_read_instead_of_the_windows(model):
+    rows = model.chunk([{"text": STORY, "body": STORY}], "body")
+    with pytest.raises(DataError, match="either 'text' or the windows"):
+        model.predict(rows)
+    rows = rows.drop(columns="text").assign(text="why? " + rows["chunk"])
+    np.testing.assert_array_equal(model.predict(rows), model.predict(rows["text"].tolist()))
 
 
 def test_every_row_stays_with_its_other_columns(model, tmp_path):
@@ -129,9 +159,9 @@ def test_bad_arguments_are_refused(model):
 
 def test_the_command_scores_each_window(model, tmp_path):
     source, out = tmp_path / "in.parquet", tmp_path / "out.parquet"
-    DOCUMENTS.to_parquet(source, index=False)
+    DOCUMENTS.assign(text="a title").to_parquet(source, index=False)
     require_success("predict", BERT, source, out, "--chunk", "body", "--overlap", 4)
-    written = pd.read_parquet(out).dropna()
+    written = pd.read_parquet(out).drop(columns="text").dropna()
     expected = model.chunk(DOCUMENTS, "body", overlap=4).dropna()
     assert list(written) == [*expected, "prediction"]
     assert written[list(expected)].to_numpy().tolist() == expected.to_numpy().tolist()
