@@ -97,11 +97,14 @@ class MlflowModel:
             _require_room(udf_type, named)
             return named if index is None else named.set_axis(index)  # so that pandas joins it to the right rows
         is_custom = self._scorer.custom_label_type is not None
-        if not (model.classes or is_custom) or params.get("probability"):
+        if model.data.spec.has_answers and not is_custom:
+            labels = np.array([text if isinstance(text, str) else None for text in model.predict(rows)], object)
+        elif not (model.classes or is_custom) or params.get("probability"):
             predictions = model.predict(rows)
             _require_room(udf_type, predictions)
             return predictions
-        labels = self._decode_rows(rows) if is_custom else model.predict_labels(rows)
+        else:
+            labels = self._decode_rows(rows) if is_custom else model.predict_labels(rows)
         if is_in_udf and labels.dtype == object and _choose_label_type(model) == "double":
             return labels.astype(np.float64)  # spark_udf rejects object arrays for numbers, and turns NaN into null
         if labels.dtype == object and udf_type == _choose_label_type(model):
