@@ -34,6 +34,7 @@ class PackedAttention:
         self.groups = [(length, len(list(run))) for length, run in itertools.groupby(lengths.tolist())]
         self.tokens = int(lengths.sum())
         self.longest = int(lengths.max())
+        self.own_heads = slice(None)  # those in a group's arrays
 
     def split_kinds(self, heads: Array) -> list[Array]:
         """Return views of the queries, the keys and the values."""
@@ -81,8 +82,10 @@ class PackedAttention:
         q, k, v, dy, dq, dk, dv = group
         if P is None:
             for head in range(q.shape[1]):
-                own = [each[:, head : head + 1] for each in group]
+                self.own_heads = slice(head, head + 1)
+                own = [each[:, self.own_heads] for each in group]
                 self._backprop(window, self._compute_weights(window, True, *own[:3], np.empty_like(own[0])), *own)
+            self.own_heads = slice(None)
         elif q.shape[2] > (window or MAX_WHOLE_TOKENS):
             ops.windowed_attention_grad(q, k, v, P, dy, dq, dk, dv)
         else:
@@ -110,19 +113,22 @@ class BiasedAttention(PackedAttention):
         """Return the row of the bias table for each distance from a key to a query, in ascending order of distance."""
         return bucket_relative_distances(np.arange(1 - self.longest, self.longest), self.net.causal)
 
-    def _attend(self, window: int, *group: Array) -> Any:
+    def _compute_weights(self, window: int, for_backward: bool, *group: Array) -> Any:
         q, k, v, out = group
         length = q.shape[2]
         by_key = sliding_window_view(self.bias, length, axis=1)[:, self.longest - length : self.longest][:, ::-1]
-        bias = by_key.swapaxes(1, 2)
-        return ops.attention(q, k, v, None, self.net.causal, out, for_backward=self.for_backward, bias=bias)
+        bias = by_key[self.own_heads].swapaxes(1, 2)
+        return ops.attention(q, k, v, None, self.net.causal, out, for_backward=for_backward, bias=bias)
 
     def _backprop(self, window: int, P: Any, *group: Array) -> None:
+        if P is None:
+            super()._backprop(window, P, *group)
+            return
         q, k, v, dy, dq, dk, dv = group
         ops.attention_grad(q, k, v, P, dy, dq, dk, dv, causal=self.net.causal)
         if self.dbias is not None:
             for key, dscores in enumerate(ops.compute_bias_grad(v, P, dy).sum(axis=0).transpose(2, 0, 1)):
-                self.dbias[:, self.longest - 1 - key :][:, : q.shape[2]] += dscores
+                self.dbias[self.own_heads, self.longest - 1 - key :][:, : q.shape[2]] += dscores
 
 
 def bucket_relative_distances(distances: Array, causal: bool) -> Array:

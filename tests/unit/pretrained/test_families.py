@@ -152,6 +152,22 @@ def test_recomputed_attention_weights_give_the_same_gradient(window, monkeypatch
     np.testing.assert_allclose(attention.backward(smaller, dy), attention.backward(cache, dy), atol=1e-5)
 
 
+@pytest.mark.parametrize("causal", [False, True])
+def test_attention_with_a_relative_bias_keeps_no_weights_of_a_long_sequence(causal, monkeypatch):
+    rng = np.random.default_rng(0)
+    heads, dy, bias = (rng.standard_normal(shape, np.float32) for shape in [(20, 12, 3), (20, 4, 3), (4, 17)])
+    results = []
+    for limit in (9, 3):
+        monkeypatch.setattr(packed_attention, "MAX_KEPT_KEYS", limit)
+        attention = packed_attention.BiasedAttention(nn.TextEncoder(**BLOCK, causal=causal), np.array([9, 9, 2]), True)
+        attention.bias, attention.dbias = bias, np.zeros_like(bias)
+        y, cache = attention.forward(heads, 0)
+        assert [weights is None for weights in cache[3]] == [limit < 9, False]
+        results.append((y, attention.backward(cache, dy), attention.dbias))
+    for kept, recomputed in zip(*results, strict=True):
+        np.testing.assert_allclose(recomputed, kept, atol=1e-5)
+
+
 def test_long_rope_ends_at_the_original_length():
     config = describe("phi3", **ROWS["phi4-mini"].options, original_max_position_embeddings=512)
     assert get_family(config).build(config)[0].positions == 512
