@@ -67,7 +67,7 @@ ROWS = {
     "t5": Row("t5", "t5", T5 | {"num_decoder_layers": 2}),
     "flan-t5": Row("t5", "t5", T5 | UNTIED),
     "mt5": Row("mt5", "t5", T5 | UNTIED),
-    "bart": Row("bart", "roberta", BART),
+    "bart": Row("bart", "roberta", BART | {"scale_embedding": True}),
     "whisper": Row("whisper", "audio", {}),  # see tests/support/speech.py and test_whisper_contract.py
     "vit": Row("vit", "image", {}),
     "dinov2": Row("dinov2", "image", {}),
