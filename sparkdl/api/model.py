@@ -802,7 +802,7 @@ class TrainedModel:
                 the 50 most likely tokens.
             seed: Seed for sampling. A prompt gets the same answer in every call. Duplicate prompts get different
                 answers only within one batch of rows, which on Spark ends with the partition.
-            num_beams: Number of sequences that beam search continues. Sampling needs 1.
+            num_beams: Number of sequences that beam search continues. With a `temperature`, it samples them.
             length_penalty: Beam search ranks answers by their log-probability over their length to this power.
             early_stopping: Whether beam search ends once it has `num_beams` answers. False also waits until a better
                 one is unlikely, and "never" until it is impossible.

@@ -92,8 +92,13 @@ def choose_token(logits: Array, temperature: float, rng: np.random.Generator | N
     """Return the likeliest token, or with `rng` a sample from the `top_k` likeliest ones."""
     if rng is None:
         return int(logits.argmax())
-    likely = np.sort(np.argpartition(-logits, min(top_k, len(logits)) - 1)[:top_k])
+    likely = find_likeliest(logits, top_k)
     return int(likely[np.argmax(logits[likely] + temperature * rng.gumbel(size=len(likely)))])
+
+
+def find_likeliest(logits: Array, count: int) -> Array:
+    """Return the IDs of the `count` likeliest tokens, in ascending order."""
+    return np.sort(np.argpartition(-logits, min(count, len(logits)) - 1)[:count])
 
 
 def _shrink_cache(cache: Cache, goes_on: Array) -> Array:

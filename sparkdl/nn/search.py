@@ -11,14 +11,13 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from sparkdl._base.typing import Array
 from sparkdl.nn.cached_decoding import Decoding, Memory, iter_memories
-from sparkdl.nn.generation import TOP_K, choose_token
+from sparkdl.nn.generation import TOP_K, choose_token, find_likeliest
 from sparkdl.nn.layer import Params
 from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
 from sparkdl.ops.softmax import log_softmax, softmax
 
-Rule = Callable[
-    [Array, Array, Array], None
-]  # changes the scores (R, V) in place, given the tokens (R, t) and rows (R,)
+# Changes the scores (R, V) in place, given the tokens (R, t) and the rows (R,).
+Rule = Callable[[Array, Array, Array], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,6 +35,7 @@ class Search:
     length_penalty: float = 1.0
     early_stopping: bool | str = False
     no_repeat_ngram_size: int = 0
+    encoder_no_repeat_ngram_size: int = 0
     repetition_penalty: float = 1.0
     forced_bos_token_id: int | None = None
     forced_eos_token_id: int | Sequence[int] | None = None
@@ -46,10 +46,23 @@ class Search:
     top_p: float = 1.0
     scores: bool = False
 
+    def limit_to_positions(self, net: EncoderDecoder, prompt_tokens: int) -> Search:
+        """Return a copy whose answers end at the decoder's last position."""
+        room = net.positions - net.first_position - prompt_tokens
+        return replace(self, max_new_tokens=min(self.max_new_tokens, room))
+
     def is_cut(self, tokens: Sequence[int]) -> bool:
         """Return whether an answer has no stop token, or one that was forced."""
         is_forced = self.forced_eos_token_id is not None and len(tokens) == self.max_new_tokens
         return is_forced or not tokens or tokens[-1] not in self.stops
+
+    def count_candidates(self, logits: Array) -> int:
+        """Return the number of likeliest tokens from which a sample is drawn, for the logits (V,)."""
+        count = self.top_k or len(logits)
+        if self.top_p >= 1:
+            return count
+        shares = softmax(np.sort(logits)[::-1][:count] / self.temperature)
+        return 1 + int(np.searchsorted(shares.cumsum()[:-1], self.top_p))
 
 
 class Answer(NamedTuple):
@@ -64,9 +77,10 @@ def search_texts(
 ) -> list[list[int]]:
     """Generate the token IDs of an answer for each prompt of the samples x. Sampling needs a generator for each."""
     answers: list[list[int]] = [[] for _ in x]
-    for rows, memory in iter_memories(net, p, net.split_samples(x)[0], search.num_beams):
-        own = [rngs[row] for row in rows] if rngs else None
-        found = search_answers(memory, np.full((len(rows), 1), net.start_token), search, rngs=own)
+    sources = net.split_samples(x)[0].astype(np.intp)
+    for rows, memory in iter_memories(net, p, sources, search.num_beams):
+        own = [rngs[row] for row in rows] if rngs else ()
+        found = search_answers(memory, np.full((len(rows), 1), net.start_token), search, None, own, sources[rows] - 1)
         for row, answer in zip(rows, found, strict=True):
             answers[row] = answer.tokens
         del memory  # before the next one is computed
@@ -78,19 +92,25 @@ def search_answers(
     prompts: Array,
     search: Search,
     rule: Rule | None = None,
-    rngs: Sequence[np.random.Generator] | None = None,
+    rngs: Sequence[np.random.Generator] = (),
+    sources: Array | None = None,
 ) -> list[Answer]:
-    """Generate each row's answer after its decoder prompt (N, P). Sampling needs a generator for each row."""
-    room = memory.net.positions - memory.net.first_position - prompts.shape[1]
-    search = replace(search, max_new_tokens=min(search.max_new_tokens, room))
+    """Generate each row's answer after its decoder prompt (N, P). Sampling needs a generator for each row.
+
+    `sources` (N, S) are the token IDs that the encoder has read, if any, padded with -1.
+    """
+    search = search.limit_to_positions(memory.net, prompts.shape[1])
     state = Decoding(memory, prompts, search.num_beams)
-    selection = _Beams(search, len(prompts)) if search.num_beams > 1 else _SinglePaths(search, len(prompts), rngs)
+    selection = (_Beams if search.num_beams > 1 else _SinglePaths)(search, len(prompts), rngs)
     for step in range(search.max_new_tokens):
         scores = state.compute_logits()
         scores = log_softmax(scores) if search.num_beams > 1 else scores
+        rows = np.repeat(state.rows, search.num_beams)
+        if search.encoder_no_repeat_ngram_size and sources is not None:
+            _forbid_ngrams(scores, state.tokens, sources[rows], search.encoder_no_repeat_ngram_size)
         _apply_rules(search, scores, state.tokens, step)
         if rule is not None:
-            rule(scores, state.tokens, np.repeat(state.rows, search.num_beams))
+            rule(scores, state.tokens, rows)
         state.extend(*selection.select(scores, state.rows, state.tokens[:, prompts.shape[1] :]))
         if not len(state.rows):
             break
@@ -102,10 +122,7 @@ def _apply_rules(search: Search, scores: Array, tokens: Array, step: int) -> Non
     if (penalty := search.repetition_penalty) != 1:
         seen = np.take_along_axis(scores, tokens, axis=1)
         np.put_along_axis(scores, tokens, np.where(seen < 0, seen * penalty, seen / penalty), axis=1)
-    if 0 < (size := search.no_repeat_ngram_size) <= tokens.shape[1]:
-        ngrams = sliding_window_view(tokens, size, axis=1)
-        rows, starts = np.nonzero((ngrams[:, :, :-1] == ngrams[:, -1:, 1:]).all(axis=2))
-        scores[rows, ngrams[rows, starts, -1]] = -np.inf
+    _forbid_ngrams(scores, tokens, tokens, search.no_repeat_ngram_size)
     if step < search.min_new_tokens:
         scores[:, search.stops] = -np.inf
     first = search.forced_bos_token_id if tokens.shape[1] == 1 else None
@@ -118,10 +135,19 @@ def _apply_rules(search: Search, scores: Array, tokens: Array, step: int) -> Non
         scores[:, list(search.begin_suppress_tokens)] = -np.inf
 
 
+def _forbid_ngrams(scores: Array, tokens: Array, texts: Array, size: int) -> None:
+    """Forbid, in place, the tokens with which a sequence (R, t) would repeat an n-gram of its text (R, S)."""
+    if 0 < size <= min(texts.shape[1], tokens.shape[1] + 1):
+        ngrams = sliding_window_view(texts, size, axis=1)
+        matches = (ngrams[:, :, :-1] == tokens[:, None, tokens.shape[1] + 1 - size :]).all(axis=2)
+        rows, starts = np.nonzero(matches & (ngrams[:, :, -1] >= 0))
+        scores[rows, ngrams[rows, starts, -1]] = -np.inf
+
+
 class _SinglePaths:
     """Continues each row with its likeliest token, or with a sampled one."""
 
-    def __init__(self, search: Search, count: int, rngs: Sequence[np.random.Generator] | None) -> None:
+    def __init__(self, search: Search, count: int, rngs: Sequence[np.random.Generator]) -> None:
         self.search = search
         self.rngs = rngs
         self.totals = np.zeros(count)
@@ -139,20 +165,16 @@ class _SinglePaths:
         return np.flatnonzero(~ends), tokens[~ends]
 
     def _sample(self, logits: Array, row: int) -> int:
-        assert self.rngs is not None
-        search = self.search
-        count = search.top_k or len(logits)
-        if search.top_p < 1:
-            shares = softmax(np.sort(logits)[::-1][:count] / search.temperature)
-            count = 1 + int(np.searchsorted(shares.cumsum()[:-1], search.top_p))
-        return choose_token(logits, search.temperature, self.rngs[row], count)
+        return choose_token(logits, self.search.temperature, self.rngs[row], self.search.count_candidates(logits))
 
 
 class _Beams:
     """Continues the `num_beams` likeliest sequences of each row. Answers rank by log_prob / length^length_penalty."""
 
-    def __init__(self, search: Search, count: int) -> None:
+    def __init__(self, search: Search, count: int, rngs: Sequence[np.random.Generator]) -> None:
         self.search = search
+        self.rngs = rngs
+        self.candidates = 1 + max(1, len(search.stops))  # for each beam, so that one of them does not end
         self.totals = np.tile(np.float32([0, *[-np.inf] * (search.num_beams - 1)]), count)  # all beams start equal
         self.ranks: list[list[float]] = [[] for _ in range(count)]  # of each row's best finished answers, descending
         self.answers = [Answer([], 0.0)] * count
@@ -161,8 +183,11 @@ class _Beams:
         """Record the finished answers. Return the sequences that go on, and their next tokens."""
         search, beams = self.search, self.search.num_beams
         length = generated.shape[1] + 1
+        if search.temperature:
+            for row, own, totals in zip(rows, np.split(scores, len(rows)), self.totals.reshape(-1, beams), strict=True):
+                self._sample(own, totals, row)
         scores += self.totals[:, None]
-        totals, choices = _pop_largest(scores.reshape(len(rows), -1), (1 + max(1, len(search.stops))) * beams)
+        totals, choices = _pop_largest(scores.reshape(len(rows), -1), self.candidates * beams)
         parents, tokens = np.divmod(choices, scores.shape[1])
         parents += beams * np.arange(len(rows))[:, None]
         ends = np.isin(tokens, search.stops) | (length == search.max_new_tokens)
@@ -174,6 +199,16 @@ class _Beams:
         kept = active[:, None], best[active]
         self.totals = totals[kept].ravel()
         return parents[kept].ravel(), tokens[kept].ravel()
+
+    def _sample(self, scores: Array, totals: Array, row: int) -> None:
+        """Draw a row's candidates without replacement, and forbid the others in its scores (beams, V), in place."""
+        likely = [find_likeliest(each, max(self.search.count_candidates(each), self.candidates)) for each in scores]
+        beams, tokens = np.repeat(np.arange(len(scores)), list(map(len, likely))), np.concatenate(likely)
+        values = scores[beams, tokens]
+        keys = totals[beams] + values + self.search.temperature * self.rngs[row].gumbel(size=len(values))
+        drawn = np.argsort(-keys)[: self.candidates * len(scores)]
+        scores[...] = -np.inf
+        scores[beams[drawn], tokens[drawn]] = values[drawn]
 
     def _record(self, row: int, answer: Answer) -> None:
         rank = answer.log_prob / len(answer.tokens) ** self.search.length_penalty

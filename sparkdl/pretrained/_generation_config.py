@@ -16,7 +16,7 @@ FOLLOWED = [each.name for each in fields(Search) if each.name not in ("stops", "
 CONVERTED = ("eos_token_id", "decoder_start_token_id", "max_length", "min_length", "do_sample", "bad_words_ids")
 # The settings that would change an answer, with the values that switch them off. So do 0, false and an empty list.
 REFUSED = dict.fromkeys(("num_beam_groups", "encoder_repetition_penalty", "guidance_scale", "num_return_sequences"), 1)
-REFUSED |= dict.fromkeys(("encoder_no_repeat_ngram_size", "forced_decoder_ids", "force_words_ids", "constraints"), 0)
+REFUSED |= dict.fromkeys(("forced_decoder_ids", "force_words_ids", "constraints"), 0)
 REFUSED |= dict.fromkeys(("sequence_bias", "exponential_decay_length_penalty", "renormalize_logits", "max_time"), 0)
 REFUSED |= dict.fromkeys(("penalty_alpha", "dola_layers", "stop_strings", "watermarking_config", "token_healing"), 0)
 REFUSED_IN_SAMPLING = {"typical_p": 1, "min_p": 0, "top_h": 0, "epsilon_cutoff": 0, "eta_cutoff": 0}
@@ -25,7 +25,10 @@ REFUSED_IN_SAMPLING = {"typical_p": 1, "min_p": 0, "top_h": 0, "epsilon_cutoff":
 def read_generation_config(source: ModelSource, config: Config) -> dict[str, Any]:
     """Return generation_config.json, or else the same keys of config.json. Raise ValueError if it is unsupported."""
     known = {*FOLLOWED, *CONVERTED, *REFUSED, *REFUSED_IN_SAMPLING, "pad_token_id", "bos_token_id"}
-    settings = source.read_json(GENERATION_CONFIG) or {key: config[key] for key in config if key in known}
+    former = {key: config[key] for key in config if key in known}
+    if config.get("force_bos_token_to_be_generated"):  # as in DistilBART
+        former["forced_bos_token_id"] = config.get("bos_token_id")
+    settings = source.read_json(GENERATION_CONFIG) or former
     read_search(settings)
     return dict(settings)
 
@@ -53,10 +56,4 @@ def read_search(config: Config, **overrides: Any) -> Search:
     options |= {key: settings[key] for key in FOLLOWED if key in settings}
     options["temperature"] = settings.get("temperature", 1.0) if is_sampled else 0.0
     options["suppress_tokens"] = [*settings.get("suppress_tokens", ()), *(id for (id,) in banned if id not in stops)]
-    search = Search(stops=stops, **options | {key: value for key, value in overrides.items() if value is not None})
-    if search.temperature and search.num_beams > 1:
-        raise InvalidValueError(
-            f"sampling needs num_beams=1; got num_beams={search.num_beams} with temperature={search.temperature}. Set "
-            "num_beams=1, or temperature=0"
-        )
-    return search
+    return Search(stops=stops, **options | {key: value for key, value in overrides.items() if value is not None})

@@ -25,6 +25,9 @@ SETTINGS = {  # of generation_config.json
     "stops": {"eos_token_id": [2, 5], **BEAMS},
     "repetition": {"repetition_penalty": 1.5},
     "bigrams": {"no_repeat_ngram_size": 2},
+    "copies": {"encoder_no_repeat_ngram_size": 3, "forced_eos_token_id": 2},
+    "beams-copies": {"encoder_no_repeat_ngram_size": 2, **BEAMS},
+    "beams-sampled": {"do_sample": True, "temperature": 3.0, "top_k": 2, **BEAMS},  # which draws all candidates
     "beams": BEAMS,
     "beams-short": {"length_penalty": -1.0, **BEAMS},
     "beams-long": {"length_penalty": 2.0, **BEAMS},

@@ -174,7 +174,7 @@ class AnswerDecoder(Decoder):
         stops = kind.get_encoder().chat_format.stops
         copies = [self.copies[row] for row in rows] if self.copies else None
         if isinstance(decoder, nn.EncoderDecoder):
-            search = kind.build_search()
+            search = kind.build_search().limit_to_positions(decoder, 1)
             rngs = create_generators(prompts, kind.seed, copies) if kind.temperature else []
             answers = search_texts(decoder, p, x[rows], search, rngs)
             cut = sum(map(search.is_cut, answers))

@@ -11,7 +11,7 @@ import sparkdl
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.errors import ConfigError
 from sparkdl.nn import cached_decoding
-from sparkdl.nn.search import Search, _SinglePaths
+from sparkdl.nn.search import Search, _Beams, _SinglePaths
 from sparkdl.ops.cached_attention import attend_to_cache
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
@@ -52,6 +52,14 @@ def test_an_old_model_has_its_settings_in_config_json(tmp_path):
     assert answer(sparkdl.from_pretrained(tmp_path)) == EXPECTED["summaries"]
 
 
+def test_an_old_model_may_force_its_first_token(tmp_path):
+    (copy_model(tmp_path) / "generation_config.json").unlink()
+    config = json.loads((tmp_path / "config.json").read_text())
+    old = {"force_bos_token_to_be_generated": True, "bos_token_id": 7, "forced_eos_token_id": None, "max_length": 30}
+    (tmp_path / "config.json").write_text(json.dumps(config | old))
+    assert answer(sparkdl.from_pretrained(tmp_path)) == EXPECTED["forced_bos"]
+
+
 def test_arguments_replace_the_models_settings_and_are_saved(tmp_path):
     own = copy_model(tmp_path / "own", num_beams=2, max_length=5, min_length=4, no_repeat_ngram_size=1)
     options = {"max_new_tokens": 29, "min_new_tokens": 0, "no_repeat_ngram_size": 0, **SETTINGS["beams-never"]}
@@ -66,9 +74,7 @@ def test_arguments_replace_the_models_settings_and_are_saved(tmp_path):
     [
         {"num_beam_groups": 2},
         {"bad_words_ids": [[5, 6]]},
-        {"encoder_no_repeat_ngram_size": 3},
         {"typical_p": 0.5, "do_sample": True},
-        {"num_beams": 2, "do_sample": True},
     ],
 )
 def test_a_setting_that_cannot_be_followed_is_refused_before_the_weights_are_read(settings, tmp_path):
@@ -78,7 +84,7 @@ def test_a_setting_that_cannot_be_followed_is_refused_before_the_weights_are_rea
 
 
 def test_unusable_arguments_are_refused(model):
-    for name, value in {"num_beams": 0, "repetition_penalty": 0, "early_stopping": "yes", "temperature": 1}.items():
+    for name, value in {"num_beams": 0, "repetition_penalty": 0, "early_stopping": "yes", "temperature": -1}.items():
         with pytest.raises(ValueError, match=name):
             model.with_generation(**{name: value})
     with pytest.raises(ConfigError, match="num_beams needs an encoder-decoder"):
@@ -100,23 +106,36 @@ def test_a_long_prompt_is_truncated_with_a_warning_and_an_answer_ends_at_the_las
     assert "1 of 1 answers are cut" in caplog.text
 
 
-def test_an_answer_whose_end_is_forced_counts_as_cut(tmp_path, caplog):
-    answer(sparkdl.from_pretrained(copy_model(tmp_path, **SETTINGS["forced_eos"])), ["good bad card"])
+@pytest.mark.parametrize("limit", [4, 500], ids=["max_new_tokens", "last_position"])
+def test_an_answer_whose_end_is_forced_counts_as_cut(limit, tmp_path, caplog):
+    settings = {"forced_eos_token_id": 2, "min_new_tokens": limit, "max_new_tokens": limit}
+    answer(sparkdl.from_pretrained(copy_model(tmp_path, **settings)), ["good bad card"])
     assert "1 of 1 answers are cut" in caplog.text
 
 
-def test_a_model_that_samples_follows_the_seed(tmp_path):
-    sampling = sparkdl.from_pretrained(copy_model(tmp_path, do_sample=True))
+@pytest.mark.parametrize("name", ["greedy", "beams"])
+def test_a_model_that_samples_follows_the_seed(name, tmp_path):
+    sampling = sparkdl.from_pretrained(copy_model(tmp_path, do_sample=True, **SETTINGS[name]))
     distinct = sorted(set(PROMPTS))
     assert answer(sampling, distinct) == answer(sampling, distinct[::-1])[::-1]
     assert answer(sampling) != answer(sampling.with_generation(seed=1))
-    assert answer(sampling.with_generation(temperature=0)) == EXPECTED["greedy"] != answer(sampling)
+    assert answer(sampling.with_generation(temperature=0)) == EXPECTED[name] != answer(sampling)
 
 
 @pytest.mark.parametrize(("options", "tokens"), [({"top_k": 2}, {1, 3}), ({"top_p": 0.8}, {0, 1, 3})])
 def test_sampling_keeps_only_the_likeliest_tokens(options, tokens):
     paths = _SinglePaths(Search(stops=(), max_new_tokens=1, temperature=1.0, **options), 1, [np.random.default_rng(0)])
     assert {paths._sample(np.log([0.2, 0.4, 0.1, 0.3]), 0) for _ in range(100)} == tokens
+
+
+def test_beams_draw_their_candidates_by_the_probability_of_the_whole_sequence():
+    beams = _Beams(Search(stops=(), max_new_tokens=1, temperature=2.0, num_beams=2), 1, [np.random.default_rng(0)])
+    scores = np.log(np.full((400, 2, 50), 1 / 50))
+    for own in scores:
+        beams._sample(own, np.log([16 / 17, 1 / 17]), 0)
+    drawn = np.isfinite(scores)
+    assert set(drawn.sum(axis=(1, 2))) == {4}
+    assert drawn[:, 0].sum() / drawn.sum() == pytest.approx(0.8, abs=0.04)
 
 
 def test_a_quantized_model_gives_mostly_the_same_answers_also_after_saving(model, tmp_path):
