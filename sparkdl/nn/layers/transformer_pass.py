@@ -78,6 +78,8 @@ class TransformerPass:
         Return the gradient of the token embeddings (tokens, width), or None after stopping at the block `lowest`.
         """
         pre_norm = self.net.pre_norm
+        if self.net.relative_bias:  # with which the attention weights of long sequences are computed again
+            self._embed_distances(p)
         self._zero_distance_gradients(g, dy.dtype)
         d = self._backprop_norm(p, "norm", self._backprop_pooling(self._backprop_head(p, dy, g)), g, pre_norm)
         for i in reversed(range(lowest or 0, self.net.depth)):

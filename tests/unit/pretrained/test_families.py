@@ -154,18 +154,21 @@ def test_recomputed_attention_weights_give_the_same_gradient(window, monkeypatch
 
 @pytest.mark.parametrize("causal", [False, True])
 def test_attention_with_a_relative_bias_keeps_no_weights_of_a_long_sequence(causal, monkeypatch):
+    model = nn.Model(nn.TextEncoder(**BLOCK, causal=causal, relative_bias=True), nn.MSE(), (9,))
     rng = np.random.default_rng(0)
-    heads, dy, bias = (rng.standard_normal(shape, np.float32) for shape in [(20, 12, 3), (20, 4, 3), (4, 17)])
-    results = []
-    for limit in (9, 3):
+    view = model.layout.view_by_layer
+    params = rng.normal(size=model.layout.size)
+    x = rng.integers(1, 9, (3, 9)) * (np.arange(9) < [[9], [2], [9]])
+    gradients = np.zeros((2, len(params)))
+    for limit, gradient in zip((9, 3), gradients, strict=True):
         monkeypatch.setattr(packed_attention, "MAX_KEPT_KEYS", limit)
-        attention = packed_attention.BiasedAttention(nn.TextEncoder(**BLOCK, causal=causal), np.array([9, 9, 2]), True)
-        attention.bias, attention.dbias = bias, np.zeros_like(bias)
-        y, cache = attention.forward(heads, 0)
-        assert [weights is None for weights in cache[3]] == [limit < 9, False]
-        results.append((y, attention.backward(cache, dy), attention.dbias))
-    for kept, recomputed in zip(*results, strict=True):
-        np.testing.assert_allclose(recomputed, kept, atol=1e-5)
+        y, cache = model.net.forward(view(params), x, nn.Ctx())
+        ((_, _, tape),) = cache[1]
+        weights = next(each[3] for each in tape if isinstance(each, tuple) and len(each) == 5)
+        assert [each is None for each in weights] == [False, limit < 9]
+        model.net.backward(view(params), cache, y, view(gradient), nn.Ctx(dx=False))
+    assert model.layout.view_by_name(gradients[0])["relative_bias"].any()
+    np.testing.assert_allclose(*gradients, atol=1e-9)
 
 
 def test_long_rope_ends_at_the_original_length():
