@@ -623,8 +623,8 @@ class TrainedModel:
             prefix: Start of the names of the new columns, for data that already has such columns.
 
         Returns:
-            The other columns, followed by "chunk", "start" and "end", where `text[start:end] == chunk` in Python. It is
-                a Spark or pandas DataFrame if `data` is one, and otherwise a pyarrow Table. pandas repeats the index.
+            The other columns, followed by "chunk", "start" and "end", the window's bounds as a Python slice. It is a
+                Spark or pandas DataFrame if `data` is one, and otherwise a pyarrow Table. pandas repeats the index.
 
         Raises:
             ConfigError: If the model has no pretrained tokenizer, or an argument is out of range.
