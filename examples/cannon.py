@@ -54,7 +54,8 @@ class Grid:
     def take_block(self, matrix: Array) -> Array:
         """Return this rank's block of a whole matrix, which is padded with zeros to a multiple of q."""
         padded = np.pad(matrix, [(0, -side % self.q) for side in matrix.shape])
-        return np.hsplit(np.vsplit(padded, self.q)[self.i], self.q)[self.j]
+        block: Array = np.hsplit(np.vsplit(padded, self.q)[self.i], self.q)[self.j]
+        return block
 
     def transpose(self, a: Array) -> Array:
         """Return this rank's block of the transposed matrix."""

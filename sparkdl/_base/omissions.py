@@ -11,7 +11,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field, fields, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from sparkdl._base.fields import (
     OverridableDefaultFloat,
@@ -23,8 +23,6 @@ from sparkdl._base.fields import (
 from sparkdl._base.logs import question
 
 log = logging.getLogger(__name__)
-
-_T = TypeVar("_T")
 
 
 class _OmittedNames(OverridableDefaultTuple):
@@ -46,23 +44,23 @@ def is_omitted(value: object) -> bool:
     return type(value) in _MARKS.values()
 
 
-def apply_default[T](value: _T, default: _T) -> _T:
+def apply_default[T](value: T, default: T) -> T:
     """Return the value of a setting, or `default` if the setting was omitted."""
     return default if is_omitted(value) else value
 
 
-def apply_defaults[T](settings: _T, **defaults: Any) -> _T:
+def apply_defaults[T](settings: T, **defaults: Any) -> T:
     """Return a dataclass whose omitted fields have the values in `defaults`."""
     values = {name: value for name, value in defaults.items() if is_omitted(getattr(settings, name))}
     return replace(settings, **values) if values else settings  # type: ignore[type-var]
 
 
-def suggest_defaults[T](settings: _T, **defaults: Any) -> _T:
+def suggest_defaults[T](settings: T, **defaults: Any) -> T:
     """Apply defaults that a stored model may still replace."""
     return apply_defaults(settings, **{name: _mark(value) for name, value in defaults.items()})
 
 
-def copy_mark[T](original: object, converted: _T) -> _T:
+def copy_mark[T](original: object, converted: T) -> T:
     """Return the converted form of a value, marked as omitted if the original is."""
     return _mark(converted) if is_omitted(original) else converted
 
@@ -99,13 +97,13 @@ def declare_omitted_names() -> Any:
     return field(default=(), kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
 
 
-def allow_omitting(
+def allow_omitting[T](
     *names: str,
     also_shown: Mapping[str, str] | None = None,
     dumps_omitted: bool = False,
     set_by: Mapping[str, str] | None = None,
     equals_default: bool = False,
-) -> Callable[[type[_T]], type[_T]]:
+) -> Callable[[type[T]], type[T]]:
     """Return a decorator for a dataclass with fields whose defaults a fit may replace.
 
     An omitted field differs from every explicit value in comparisons, and is left out of the `repr`. The class must

@@ -65,7 +65,7 @@ class NetworkEstimator(NetworkParams, FitParams, SetParamsMixin, StagePersistenc
         stopwatch = Stopwatch()
         dataset = match_column_case_to_params(self, dataset)
         with self.prepare_fit(dataset) as arguments:
-            trained = fit(dataset, **arguments | {"callbacks": [stopwatch, *arguments["callbacks"]]})
+            trained = fit(dataset, **{**arguments, "callbacks": [stopwatch, *arguments["callbacks"]]})
         stopwatch.start_phase("")
         return self.wrap_model(trained, stopwatch.seconds)
 

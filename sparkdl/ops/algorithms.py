@@ -82,9 +82,12 @@ class ConvAlgorithm(NamedTuple):
 
 
 def _build_winograd_algorithm(tile_size: int, coarse: bool) -> ConvAlgorithm:
+    def compute_weight_gradient(x: Array, dy: Array, win: Window, groups: int, buffer: Array | None = None) -> Array:
+        return winograd.winograd_grad_weights(x, dy, win, tile_size, buffer=buffer)
+
     passes: list[Callable[..., Array]] = [
         lambda x, W, win, groups, b: winograd.winograd_conv2d(x, W, win, b, tile_size),
-        lambda x, dy, win, groups, buffer=None: winograd.winograd_grad_weights(x, dy, win, tile_size, buffer=buffer),
+        compute_weight_gradient,
         lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, tile_size),
     ]
     if coarse:  # the larger transform would amplify the rounding of bfloat16 tenfold

@@ -22,7 +22,7 @@ def read_audio_files(source: ModelSource, processor: AudioProcessor) -> dict[str
     expected |= {"n_fft": WINDOW, "hop_length": HOP, "feature_size": processor.bands}
     expected |= {"chunk_length": processor.frames // FRAME_RATE}
     for key, value in expected.items():
-        if (given or {}).get(key, value) != value:
+        if given and given.get(key, value) != value:
             raise InvalidValueError(
                 f"{key} must be {value!r}; got {given[key]!r} in {PREPROCESSOR}. Choose another model"
             )

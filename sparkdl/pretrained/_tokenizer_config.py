@@ -70,7 +70,9 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
     kind, default_tokens = CLASSES[name]
     definition = _read_definition(source, kind == "WordPiece")
     added = _read_added_tokens(source, options, definition)
-    settings = default_tokens | options | ({"add_prefix_space": True} if default_tokens is T5_TOKENS else {})
+    settings: dict[str, Any] = (
+        default_tokens | options | ({"add_prefix_space": True} if default_tokens is T5_TOKENS else {})
+    )
     options.setdefault("truncation_side", (definition.get("truncation") or {}).get("direction", "Right").lower())
     tokenizer = _parse_definition(json.dumps(definition | {"added_tokens": []} if kind else definition))
     if kind not in (None, actual := type(tokenizer.model).__name__):

@@ -446,12 +446,13 @@ class Encoder:
             if self.head == "texts" and getattr(self.net, "token_types", 0) > 1:  # a generic tokenizer omits them
                 applied["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
             configs[TOKENIZER_CONFIG] = configs[TOKENIZER_CONFIG] | applied
-        elif self.head and self.processor.shorter_side is None:  # a regression never crops
-            configs[PREPROCESSOR] = describe_stretching(self.processor, cast(ImageEncoder, self.net))
-        elif self.head and self.processor.round_offset:
-            inform(log, "transformers may crop one pixel away from timm, so its answers for %s can differ", path)
-        elif self.head:
-            configs[PREPROCESSOR] = configs[PREPROCESSOR] | {ROUND_OFFSET: False}
+        elif self.head and isinstance(self.processor, ImageProcessor):
+            if self.processor.shorter_side is None:  # a regression never crops
+                configs[PREPROCESSOR] = describe_stretching(self.processor, cast(ImageEncoder, self.net))
+            elif self.processor.round_offset:
+                inform(log, "transformers may crop one pixel away from timm, so its answers for %s can differ", path)
+            else:
+                configs[PREPROCESSOR] = configs[PREPROCESSOR] | {ROUND_OFFSET: False}
         contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
         if isinstance(self.processor, Tokenizer):
             contents["tokenizer.json"] = self.processor.definition.encode()

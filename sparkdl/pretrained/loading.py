@@ -177,7 +177,7 @@ def _load_encoder(
         raise InvalidValueError(f"an embedding model can classify texts, but not {head}. Choose a model such as BERT")
     text_options = {"max_length": max_length, "prompt": prompt}
     image_options = {"image_size": image_size}
-    own = {"text": text_options, "image": image_options}.get(architecture.modality, {})
+    own = {"text": [*text_options], "image": [*image_options]}.get(architecture.modality, [])
     for option, value in (text_options | image_options).items():
         if value is not None and option not in own:
             raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")

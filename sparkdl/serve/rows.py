@@ -115,7 +115,8 @@ def _describe_type(value: Any, depth: int = 4) -> Hashable:
         return len(value), frozenset(_describe_type(item, depth - 1) for item in value)
     if isinstance(value, str):
         return str, SURROGATE.search(value) is None
-    return type(value), isinstance(value, int) and abs(value) > 2**53
+    kind: type = type(value)
+    return kind, isinstance(value, int) and abs(value) > 2**53
 
 
 def to_text(value: Any, is_image: bool = False) -> str | None:

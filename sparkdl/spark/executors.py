@@ -44,7 +44,7 @@ def list_usable_executors(context: SparkContext) -> dict[str, Executor]:
         if each.maxTasks() and not each.isExcluded() and backend.isExecutorActive(each.id()):
             host = each.hostPort().rpartition(":")[0]
             added_at = each.addTime().getTime() / 1000
-            usable[each.id()] = Executor(host, min(each.maxTasks(), most), each.activeTasks(), added_at)
+            usable[each.id()] = Executor(host, int(min(each.maxTasks(), most)), each.activeTasks(), added_at)
     return usable
 
 

@@ -58,7 +58,7 @@ class Lock:
     def __init__(self, files: Files, path: str, what: str, patience_s: float = 0.0) -> None:
         self.files, self.path, self.what, self.patience_s = files, path, what, patience_s
         self.lost = False
-        self.owner = _describe_current_process() | {"place": path, "format_version": FORMAT_VERSION}
+        self.owner: dict[str, Any] = _describe_current_process() | {"place": path, "format_version": FORMAT_VERSION}
         self._released = threading.Event()
         self._thread = threading.Thread(target=self._send_heartbeats, name="sparkdl-lock", daemon=True)
 

@@ -73,4 +73,4 @@ def _summarize_classes(predicted: Array, confidence: Array, actual: Array, names
 def choose_colors(count: int) -> Array:
     """Return an RGB color for each class, followed by black for unlabeled pixels."""
     colors = [colorsys.hsv_to_rgb(k * HUE_STEP % 1, 0.65, 0.95 - 0.2 * (k % 3)) for k in range(count)]
-    return (255 * np.array([*colors, (0, 0, 0)])).astype(np.uint8)
+    return np.asarray(255 * np.array([*colors, (0, 0, 0)]), np.uint8)

@@ -84,7 +84,7 @@ class SeveralLabels(Task):
         return _LabelsDecoder(shape, targets=targets, heads=labels)
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
-        parts = []
+        parts: list[Array | list[float]] = []
         for head in list_heads(loss):
             rows = head.find_known(y)
             if head.classes:

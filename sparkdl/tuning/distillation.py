@@ -112,7 +112,7 @@ def distill(
     loss = unwrap_loss(teacher.model.loss)
     training = resolve_training_options(training, settings.pop("effort", None))
     training = replace(training, dtype=teacher.data.spec.dtype, effort="default")  # the student is one network
-    fit_settings = FitSettings(net, training=training, **{"loss": loss} | settings)
+    fit_settings = FitSettings(net, training=training, **{"loss": loss, **settings})
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
     source = open_source(data, teacher.data.spec)
     data = source.data

@@ -6,9 +6,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
 import pyarrow as pa
 
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
@@ -23,6 +23,8 @@ from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import CHARS_PER_TOKEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.layers.decoder import TextDecoder
+from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
 from sparkdl.nn.layers.text_readers import HypothesisScorer, PairEncoder
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.windows import Windows
@@ -145,10 +147,11 @@ def create_model_chunker(
     name = column if column in encoders else next(iter(encoders))
     encoder = encoders[name]
     default = limit = cast(Tokenizer, encoder.processor).max_length
-    if isinstance(kind := info.spec.columns[name], Chat) and not encoder.is_encoder_decoder:
-        default = min(limit, max(encoder.net.positions - kind.max_new_tokens, limit // 2))
-    elif isinstance(kind, Chat) and not (kind.max_length or encoder.net.learned_positions):
-        default = min(limit, T5_LENGTH)
+    if isinstance(kind := info.spec.columns[name], Chat):
+        if not isinstance(encoder.net, EncoderDecoder):
+            default = min(limit, max(cast(TextDecoder, encoder.net).positions - kind.max_new_tokens, limit // 2))
+        elif not (kind.max_length or encoder.net.learned_positions):
+            default = min(limit, T5_LENGTH)
     for layer, _ in iter_layers(model.net, model.in_shape):
         if isinstance(layer, PairEncoder):  # which never truncates a text that has at most half of the tokens
             default = (limit - layer.separators) // 2 + 1
@@ -168,11 +171,11 @@ def create_chunker(encoder: Encoder, column: str, overlap: int, max_length: int,
         count = partial(_count_chat_tokens, encoder.chat_format)
     max_length = max_length or tokenizer.max_length
     fixed = count("")
-    if not (isinstance(max_length, Integral) and fixed < max_length <= tokenizer.max_length):
+    if not (isinstance(max_length, int | np.integer) and fixed < max_length <= tokenizer.max_length):
         raise ConfigError(
             f"max_length must be an integer from {fixed + 1} to {tokenizer.max_length}; got {max_length!r}."
         )
-    if not (isinstance(overlap, Integral) and 0 <= overlap < max_length - fixed):
+    if not (isinstance(overlap, int | np.integer) and 0 <= overlap < max_length - fixed):
         raise ConfigError(f"overlap must be a number of tokens from 0 to {max_length - fixed - 1}; got {overlap!r}.")
     return Chunker(Windows(tokenizer, count, max_length, CHARS_PER_TOKEN * max_length, overlap), column, prefix)
 

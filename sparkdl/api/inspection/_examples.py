@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -27,6 +27,9 @@ from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import load_image_value
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained.images import ImageProcessor
 
 MAX_EXAMPLES = 8
 CANDIDATES = 64  # rows among which different labels are chosen
@@ -82,7 +85,7 @@ def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> l
     if isinstance(info.scoring_spec.columns.get(name), Image):  # x may hold only embeddings
         sources = map(load_image_value, values.to_pylist())
         images = [spark_image_to_array(each) if isinstance(each, dict) else each for each in sources]
-        return _encode_thumbnails(info.encoders[name].processor(images))  # type: ignore[arg-type]
+        return _encode_thumbnails(cast("ImageProcessor", info.encoders[name].processor)(images))
     if x.ndim == 4:
         return _encode_thumbnails(_move_channels_last(scorer, x))
     if is_text(values.type):

@@ -17,7 +17,8 @@ AGGREGATES = (
 def build_shareable_report(model: TrainedModel, data: Any) -> ModelReport:
     """Build a report without examples, single predictions or logged warnings, which may quote values."""
     (fit,) = model.report(data if can_analyze_errors(model.data.spec, data) else None).fits
-    record = {key: value for key, value in fit.items() if key != "examples"} | {"messages": []}
+    record = {key: value for key, value in fit.items() if key != "examples"}
+    record["messages"] = []
     if evaluation := record.get("evaluation"):
         record["evaluation"] = {key: value for key, value in evaluation.items() if key in AGGREGATES}
     return ModelReport((record,))

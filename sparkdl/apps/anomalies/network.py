@@ -215,7 +215,7 @@ class Denoiser(nn.Layer):
 
     @cached_property
     def _starts(self) -> Array:
-        return np.cumsum(self._counts) - self._counts
+        return np.asarray(np.cumsum(self._counts) - self._counts)
 
     @cached_property
     def _redraw_rates(self) -> Array:

@@ -182,7 +182,7 @@ def find_business_bounds(clock: Array) -> tuple[Array, Array]:
 
 
 def _find_weekdays(days: Array) -> Array:
-    return (days + 3) % 7  # 0 is Monday
+    return np.asarray((days + 3) % 7)  # 0 is Monday
 
 
 def _find_first_days(months: Array) -> Array:

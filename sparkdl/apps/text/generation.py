@@ -121,7 +121,7 @@ class Generation(Task):
         """Return a few prompts with their expected answer, and the answers without and with the adapters."""
         kind = get_chat_kind(data.spec)
         if isinstance(kind, Speech):
-            transcriber: Any = self.create_decoder(self.default_loss, data, ()).for_rows(rows)
+            transcriber = cast(TranscriptDecoder, self.create_decoder(self.default_loss, data, ()).for_rows(rows))
             return transcriber.compare_transcripts(net, rows[data.spec.label_name][:SHOWN_ANSWERS].to_pylist())
         # An example's prompt ends where its last answer begins.
         starts = ((x[:, :-1] > 0) & (x[:, 1:] < 0)) * np.arange(1, x.shape[1])

@@ -62,7 +62,7 @@ class TranscriptDecoder(Decoder):
         recordings = (open_recording(value) for _, value in iter_recordings(self.values, (), rows.tolist()))
         return Transcriber(decoder, p, *settings).transcribe(recordings)
 
-    def compare_transcripts(self, net: Network, expected: list[Any]) -> Any:
+    def compare_transcripts(self, net: Network, expected: list[Any]) -> list[dict[str, str]]:
         """Return the `expected` transcripts of the first rows, with those without and with the adapters."""
         decoder, p = find_decoder(net)
         shown = [{"Expected": str(text)} for text in expected]

@@ -132,7 +132,7 @@ def _build_similarity_model(spec: DataSpec, sentences: Mapping[Label, str]) -> T
     (column,) = spec.features
     kind = cast(Text, spec.columns[column])
     encoder = kind.get_encoder()
-    encoder = replace(encoder, net=replace(encoder.net, normalize=True))
+    encoder = replace(encoder, net=replace(cast(nn.TextEncoder, encoder.net), normalize=True))
     spec = replace(spec, columns={column: kind.with_encoder(encoder)})
     loss, info = describe_classifier(spec, tuple(sentences), SINGLE_LABEL)
     net = build_named_model(info, info.shape, len(sentences))

@@ -465,7 +465,7 @@ def _open_examples(
     """Open a folder's images or documents as a dataset with one row per file. The image column holds paths."""
 
     def read_batches(_: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        batches = table.to_batches(IMAGE_BATCH_ROWS)
+        batches: list[pa.RecordBatch] = table.to_batches(IMAGE_BATCH_ROWS)
         if kind == contents.TEXTS and examples.feature in names:
             return _read_documents(examples.root, batches, encoding, inherited.get("encoding"))
         return iter(batches)

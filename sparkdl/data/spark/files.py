@@ -540,5 +540,5 @@ def _profile_from_json(data: dict[str, Any]) -> ColumnTypeCandidates:
         data["candidates"] = {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
     data["ambiguous"] = {(a, b): value for (a, b), value in data["ambiguous"]}
     data["_numbers"] = data["_numbers"] and _profile_from_json(data["_numbers"])
-    sets = {name: frozenset(data[name]) for name in ("_examples", "_signs", "_spellings")}
-    return ColumnTypeCandidates(**data | sets)
+    data |= {name: frozenset(data[name]) for name in ("_examples", "_signs", "_spellings")}
+    return ColumnTypeCandidates(**data)

@@ -23,7 +23,7 @@ class CellIndex:
         # In the order of their home slots, each cell takes its home or else the slot after the previous cell's.
         steps = np.arange(len(cells))
         slots = np.maximum.accumulate(homes[order] - steps) + steps
-        self._positions = np.zeros(max(1 << bits, slots.max(initial=0) + 1) + 1, np.int32)
+        self._positions = np.zeros(max(1 << bits, int(slots.max(initial=0)) + 1) + 1, np.int32)
         self._positions[slots] = order + 1
 
     def find(self, values: Array) -> Array:

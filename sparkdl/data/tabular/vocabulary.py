@@ -208,7 +208,7 @@ class Vocabulary:
         shift, bucket_starts = self._hash_buckets
         flat = np.ravel(codes)  # a field of stored rows is strided
         position = bucket_starts.take((flat >> shift).view(np.int64))
-        index = indices.take(position)
+        index: Array = indices.take(position)
         if len(missed := np.flatnonzero(known.take(position) != flat)):  # unseen, or not the first of its bucket
             others = flat.take(missed)
             position = np.searchsorted(known[:-1], others)

@@ -22,4 +22,4 @@ def split_sentences(values: pa.Array | pa.ChunkedArray) -> pa.Array:
 
 def count_words(values: pa.Array | pa.ChunkedArray) -> Array:
     """Return the number (N,) of words that `split_sentences` finds in each string."""
-    return np.diff(split_sentences(values).offsets.to_numpy())
+    return np.diff(np.asarray(split_sentences(values).offsets))

@@ -221,7 +221,8 @@ def measure_longest_lists(shards: Shards, backend: Backend) -> list[int]:
     columns = shards.info.preprocess.columns  # type: ignore[union-attr]
     kinds = {f"f{i}": c.kind for i, c in enumerate(columns) if isinstance(c.kind, PaddedTensor)}
     read = partial(_measure_cells, build_record_dtype(columns), [*kinds])
-    sizes = backend.tree_aggregate(shards, read, np.maximum, 1, AdaptiveTimeout(TIMEOUT_S))
+    maximum: Callable[[Array, Array], Array] = np.maximum
+    sizes = backend.tree_aggregate(shards, read, maximum, 1, AdaptiveTimeout(TIMEOUT_S))
     widths = [
         np.dtype(Tensor(dtype=kind.dtype).stored_dtype).itemsize * math.prod(kind.shape) for kind in kinds.values()
     ]

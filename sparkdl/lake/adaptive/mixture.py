@@ -26,7 +26,8 @@ PARTS = 3
 MIXTURES = np.array([w for w in itertools.product(range(PARTS + 1), repeat=len(NETWORKS)) if sum(w) == PARTS]) / PARTS
 EVEN = int(MIXTURES.var(axis=1).argmin())
 DISCOUNT = 0.8  # of the earlier scores, with each new partition
-FAST_SCORES = MIXTURES[:, NETWORKS.index("fast")]  # after a sudden change, which all networks predicted equally badly
+# The scores after a sudden change, which all networks predicted equally badly.
+FAST_SCORES: Array = MIXTURES[:, NETWORKS.index("fast")]
 SUDDEN_RATIO = 4.0  # of the best mixture's error to the usual one
 
 

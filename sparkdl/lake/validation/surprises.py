@@ -232,4 +232,4 @@ def _correlate(partitions: Sequence[_Scored]) -> float:
 
 
 def _center_ranks(values: Array) -> Array:
-    return np.column_stack([rank_values(column) for column in values.T]) / len(values) - 0.5
+    return np.asarray(np.column_stack([rank_values(column) for column in values.T]) / len(values) - 0.5)

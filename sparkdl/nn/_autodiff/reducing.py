@@ -193,7 +193,7 @@ def _einsum(subscripts: str, *operands: Any, optimize: Any = False) -> Any:
         others = [output, *terms[:i], *terms[i + 1 :]]
         known = "".join(c for c in letters if c in "".join(others))
         dx = np.einsum(f"{','.join(others)}->{known}", dy, *values[:i], *values[i + 1 :], optimize=optimize)
-        dx = np.expand_dims(dx, [axis for axis, c in enumerate(letters) if c not in known])
+        dx = np.expand_dims(dx, tuple(axis for axis, c in enumerate(letters) if c not in known))
         dx = dx.sum(tuple(axis for axis, c in enumerate(letters) if lengths[c] == 1), keepdims=True)
         if letters == terms[i]:
             return np.broadcast_to(dx, values[i].shape)

@@ -74,7 +74,7 @@ class AudioEncoder(PackedTransformer):
         """Return the frames that the convolutions read, the positions of the tokens, and their rows in that result."""
         tokens = sample.reshape(-1, 2 * self.bands)
         total = len(tokens)
-        sound = np.flatnonzero((tokens != tokens[-1, -1]).any(axis=1)).max(initial=-1) + 1
+        sound = int(np.flatnonzero((tokens != tokens[-1, -1]).any(axis=1)).max(initial=-1)) + 1
         positions = np.arange(sound)
         if stride := self.padding_stride:
             end = max(0, total - LAST_PADDING)

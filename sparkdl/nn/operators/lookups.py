@@ -127,7 +127,7 @@ class LookupTracer:
         columns = [np.broadcast_to(each, codes.shape).reshape(-1).tolist() for each in (codes // FORMULA_STEP, *args)]
         keys = ((step.operator, casts, *key) for key in zip(*columns, strict=True))
         numbers = [self.formulas.setdefault(key, len(self.formulas) + 1) for key in keys]
-        return codes % FORMULA_STEP + FORMULA_STEP * np.array(numbers, np.int64).reshape(codes.shape)
+        return np.asarray(codes % FORMULA_STEP + FORMULA_STEP * np.array(numbers, np.int64).reshape(codes.shape))
 
     def _evaluate(self, step: Step) -> Any:
         known = {name: self.codes.get(name, self.constants.get(name)) for name in iter_references(step.args)}

@@ -71,9 +71,12 @@ def _build_transcriber(config: Config) -> Network:
 def _build_encoder(config: Config) -> Network:
     net, mappings = _build_transcriber(config)
     own = [
-        TensorMapping(name.removeprefix("encoder/"), tuple(each.removeprefix("model.") for each in sources), *rest)
-        for name, sources, *rest in mappings
-        if name.startswith("encoder/")
+        each._replace(
+            parameter=each.parameter.removeprefix("encoder/"),
+            sources=tuple(name.removeprefix("model.") for name in each.sources),
+        )
+        for each in mappings
+        if each.parameter.startswith("encoder/")
     ]
     return replace(net.encoder, pooling="mean", padding_stride=0), own
 

@@ -320,7 +320,7 @@ class Image(PretrainedKind):
                         continue
                     is_file = isinstance(content, bytes)
                     image: Any = content if is_file else spark_image_to_array(content)
-                    pixels[row] = encoder.processor([image])[0]
+                    pixels[row] = self._processor([image])[0]
                     check_pixel_range(image, self._processor.pixel_range, name, row, problems)
                     identities[row] = content if is_file else content["data"]
                     sources[row] = image

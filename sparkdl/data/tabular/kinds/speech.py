@@ -94,7 +94,7 @@ class Speech(Audio, GeneratingKind):
         return [start, untimed]
 
     def describe_settings(self) -> dict[str, Any]:
-        settings = super().describe_settings() | {"return_timestamps": self.return_timestamps}
+        settings = {**super().describe_settings(), "return_timestamps": self.return_timestamps}
         if "lang_to_id" not in settings:
             return settings
         _, language, task, _ = self.build_prompt()
