@@ -21,6 +21,7 @@ from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.small_network import SmallNetwork
 from sparkdl.data import DataInfo, Number, Tensor, Words
 from sparkdl.data.info import get_statistics
+from sparkdl.data.io.normalize import find_present_values
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
 from sparkdl.data.row_cost import RowCost, estimate_row_cost
@@ -31,7 +32,7 @@ from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
-from sparkdl.data.text.encoders import is_finished
+from sparkdl.data.text.encoders import is_finished, skips_blank_texts
 from sparkdl.errors import ConfigError, DataError, InvalidRowError
 from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions, has_choices
@@ -444,7 +445,8 @@ class Scorer:
             for part, ends_batch in self._divide_batch(batch):
                 packed, valid = features_to_array(part, packing, start + rows, reports_cuts=reports_cuts)
                 if is_finished(self.data):  # which has never learned what a missing input means
-                    has_input = np.any([part[name].is_valid() for name in spec.features], axis=0)
+                    skip_blank = skips_blank_texts(self.data)
+                    has_input = np.any([find_present_values(part[name], skip_blank) for name in spec.features], axis=0)
                     packed = packed[has_input[valid]]
                     valid = valid & has_input
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)

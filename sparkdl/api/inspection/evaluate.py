@@ -22,7 +22,7 @@ from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.text.encoders import is_finished
+from sparkdl.data.text.encoders import is_finished, skips_blank_texts
 from sparkdl.errors import DataError, InvalidRowError
 from sparkdl.nn.table_scoring import MAX_ROWS, TableScorer
 from sparkdl.strategies.copies import has_clusters
@@ -93,7 +93,8 @@ def drop_null_rows(rows: Any, info: DataInfo) -> Any:
     """Drop the rows whose inputs are all null, for which a text model from `from_pretrained` predicts nothing."""
     if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):
         return rows
-    return open_source(rows).select(info.evaluation_spec, info).drop_null_rows(info.spec.features)
+    source = open_source(rows).select(info.evaluation_spec, info)
+    return source.drop_null_rows(info.spec.features, skips_blank_texts(info))
 
 
 def _sum_over_examples(
@@ -171,7 +172,7 @@ def _evaluate_data_shard(
         most = min(scorer.max_rows_per_chunk, wanted)
         for x, y, w in reader.iter_training_batches(scorer.model.loss.compared_rows or most):
             unseen = (y.reshape(len(y), -1).max(axis=1) >= num_classes).sum() if num_classes else 0
-            counts[:] += [len(y), unseen, *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
+            counts[:] += np.array([len(y), unseen, *(mask.sum() for mask in scorer.find_unseen_categories(x).values())])
             yield x, y, w
 
     try:

@@ -68,6 +68,13 @@ def trim_and_mask_missing(values: pa.Array, missing: Sequence[str]) -> pa.Array:
     return pc.if_else(is_missing, None, texts) if is_missing.true_count else texts
 
 
+def find_present_values(values: pa.Array | pa.ChunkedArray, skip_blank: bool) -> Array:
+    """Return a mask (N,) of the values that are neither null nor, with `skip_blank`, strings of only whitespace."""
+    if skip_blank:
+        return np.asarray(pc.not_equal(pc.utf8_trim_whitespace(values.cast(pa.large_string())), "").fill_null(False))
+    return np.asarray(values.is_valid())
+
+
 def _standardize_strings(name: str, texts: pa.Array, value_format: str, problems: InvalidRowCollector) -> pa.Array:
     """Rewrite trimmed strings in `value_format` as plain numbers or ISO 8601 times, and leave the others as they are.
 

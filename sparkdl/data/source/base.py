@@ -163,8 +163,8 @@ class Source(ABC):
         """Count all rows, even invalid ones. For files, this reads the columns `names`, or all selected columns."""
 
     @abstractmethod
-    def drop_null_rows(self, names: Sequence[str]) -> Any:
-        """Return the data without the rows in which all named columns are null."""
+    def drop_null_rows(self, names: Sequence[str], skip_blank: bool) -> Any:
+        """Return the data without the rows in which all named columns are null, or blank with `skip_blank`."""
 
     @abstractmethod
     def count_slots(self) -> int:

@@ -21,7 +21,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.normalize import decode_arrow_encodings, find_present_values
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
@@ -164,9 +164,9 @@ class LocalSource(Source):
     def count_rows(self, names: Sequence[str] = ()) -> int:
         return sum(batch.num_rows for batch in self.iterate_batches(names))
 
-    def drop_null_rows(self, names: Sequence[str]) -> Any:
+    def drop_null_rows(self, names: Sequence[str], skip_blank: bool) -> Any:
         table = self.read_columns(self.column_names)
-        masks = [table[name].is_valid() for name in names if name in table.column_names]
+        masks = [find_present_values(table[name], skip_blank) for name in names if name in table.column_names]
         return table.filter(np.any(masks, axis=0)) if masks and not np.all(masks) else self.data
 
     def count_slots(self) -> int:

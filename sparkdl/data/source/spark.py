@@ -42,6 +42,7 @@ from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs
 
 HEAD_BYTES = 16
+NOT_WHITESPACE = r"(?U)[^\s\x1c-\x1f]"  # as Python and Arrow define it
 # For each type that `take` can collect without loss, the SQL of a value from which PyArrow restores it.
 TAKEN_TYPES = {
     **dict.fromkeys(("boolean", "byte", "short", "integer", "long", "float", "double", "decimal"), "{0}"),
@@ -176,8 +177,12 @@ class SparkSource(Source):
                 self._results.count = rows.count()
         return self._results.count
 
-    def drop_null_rows(self, names: Sequence[str]) -> Any:
-        return self.rows.dropna("all", subset=[columns.quote_name(name) for name in names if name in self.rows.columns])
+    def drop_null_rows(self, names: Sequence[str], skip_blank: bool) -> Any:
+        names = [name for name in names if name in self.rows.columns]
+        if skip_blank and names:
+            texts = F.concat_ws("", *(columns.quote_column(name).cast("string") for name in names))
+            return self.rows.where(texts.rlike(NOT_WHITESPACE))
+        return self.rows.dropna("all", subset=list(map(columns.quote_name, names)))
 
     def count_slots(self) -> int:
         return get_default_parallelism(self.spark)

@@ -58,6 +58,12 @@ def is_finished(info: DataInfo) -> bool:
     return not info.train_counts and bool(list_pretrained_features(info))
 
 
+def skips_blank_texts(info: DataInfo) -> bool:
+    """Return whether `info` describes a zero-shot classifier of embeddings. A blank text is similar to no class."""
+    kinds = info.spec.columns.values()
+    return bool(info.classes) and is_finished(info) and all(type(kind) is Text and not kind.head for kind in kinds)
+
+
 def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
     """Return the spec with the task "generation" if `name` is a language model, and the spec names no other task."""
     from sparkdl.pretrained.loading import read_architecture
@@ -110,7 +116,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
         )
     if kind is Chat:
         first, *others = sorted(spec.features, key=lambda feature: feature.lower() in (*SYSTEM_NAMES, HISTORY))
-        columns = {first: Chat(**given | {"joined": others}), **dict.fromkeys(others, ChatPart())}
+        columns = {first: Chat(**dict(given, joined=others)), **dict.fromkeys(others, ChatPart())}
         return replace(spec, features=tuple(columns), columns=columns)
     declared = (TaggedText if spec.has_steps and kind is Text else kind)(**given)
     return replace(spec, columns=dict.fromkeys(spec.features, declared))

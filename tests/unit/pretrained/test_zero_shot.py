@@ -14,6 +14,7 @@ from tests.support.pretrained import GOLDEN, TEXTS, write_classifier
 pytestmark = pytest.mark.usefixtures("one_core")
 
 BERT = str(GOLDEN / "bert")
+BLANKS = ["", " ", "\t\n\x1f\xa0\u3000", None]
 CLASSES = ["fee", "card", "not good"]
 NLI = ["contradiction", "neutral", "entailment"]
 QUIET = {"workers": 1, "callbacks": [sparkdl.Progress(quiet=True)]}
@@ -63,6 +64,14 @@ def test_an_embedding_model_ranks_the_classes_by_cosine():
     cosines = texts @ classes.T / np.outer(np.linalg.norm(texts, axis=1), np.linalg.norm(classes, axis=1))
     assert model.classes == (7, 3, 5)
     np.testing.assert_array_equal(model.predict(TEXTS).argsort(), cosines.argsort())
+
+
+def test_an_embedding_model_predicts_null_for_a_blank_text():
+    model = sparkdl.from_pretrained(BERT, classes=CLASSES)
+    assert model.predict_labels([*BLANKS, *TEXTS]).tolist() == [None] * len(BLANKS) + [*model.predict_labels(TEXTS)]
+    assert np.isnan(model.predict(BLANKS)).all()
+    rows = pd.concat([ROWS, pd.DataFrame({"review": BLANKS, "label": "fee"})])
+    assert model.evaluate(rows) == pytest.approx(model.evaluate(ROWS))
 
 
 @pytest.mark.parametrize("kind", ["nli", "embeddings"])
