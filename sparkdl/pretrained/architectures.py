@@ -29,7 +29,7 @@ class TensorMapping(NamedTuple):
 
     The tensors named in `sources` are concatenated and then transposed to the axis order `axes`. `shape` is the shape
     of that result. It is set only if it differs from the parameter's shape. `shares` are the relative lengths of the
-    sources, if they differ. Their values are divided by `divisor`, and `offset` is added.
+    sources, if they differ. `offset` is added to their values.
     """
 
     parameter: str
@@ -38,7 +38,6 @@ class TensorMapping(NamedTuple):
     shape: Shape | None = None
     shares: tuple[int, ...] = ()
     offset: float = 0.0
-    divisor: float = 1.0
 
 
 Network = tuple[Any, list[TensorMapping]]  # a layer, and the tensors of its parameters

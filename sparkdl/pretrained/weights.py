@@ -22,7 +22,7 @@ def from_transformers(
     Raise ValueError if a tensor is missing or has the wrong shape.
     """
     weights = {}
-    for name, sources, axes, shape, _, offset, divisor in mappings:
+    for name, sources, axes, shape, _, offset in mappings:
         if missing := [source for source in sources if source not in tensors]:
             raise InvalidValueError(
                 f"the weights have no floating-point tensor {missing[0]}, which the architecture in config.json "
@@ -37,17 +37,16 @@ def from_transformers(
                 f"the shape {parts[0].shape} of {sources[0]} does not match config.json. The weights and config.json "
                 "must come from the same model"
             )
-        value = value / divisor + offset if offset or divisor != 1 else value
-        weights[name] = np.ascontiguousarray(value).reshape(specs[name].shape)
+        weights[name] = np.ascontiguousarray(value + offset if offset else value).reshape(specs[name].shape)
     return weights
 
 
 def to_transformers(weights: Mapping[str, Array], mappings: Iterable[TensorMapping]) -> dict[str, Array]:
     """Convert sparkdl parameters to tensors with Hugging Face's names and layouts."""
     tensors = dict[str, Array]()
-    for name, sources, axes, shape, shares, offset, divisor in mappings:
+    for name, sources, axes, shape, shares, offset in mappings:
         value = weights[name][1:] if name == TOKEN_TABLE else weights[name]
-        value = ((value - offset) * divisor if offset or divisor != 1 else value).reshape(shape or value.shape)
+        value = (value - offset if offset else value).reshape(shape or value.shape)
         value = value.transpose(np.argsort(axes).tolist()) if axes else value
         ends = np.cumsum(shares or [1] * len(sources))
         parts = np.split(np.ascontiguousarray(value), len(value) * ends[:-1] // ends[-1])

@@ -162,7 +162,7 @@ def test_outputs_and_gradients_agree(name, head, tmp_path, caplog):
     largest = max(abs(each).max() for each in gradients.values())
     for mapping in encoder.tensor_mappings:
         if not mapping.parameter.endswith(("/mean", "/var")):
-            theirs = (stored[mapping.parameter] - mapping.offset) * mapping.divisor**2
+            theirs = stored[mapping.parameter] - mapping.offset
             tolerance = 1e-4 * abs(theirs).max() + 1e-6 * largest
             np.testing.assert_allclose(gradients[mapping.parameter], theirs, atol=tolerance, err_msg=mapping.parameter)
 

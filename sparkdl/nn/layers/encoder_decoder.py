@@ -95,12 +95,14 @@ class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
         learned_positions: Whether each of the decoder's `positions` has an embedding.
         first_position: Position of the start token, which is 2 in BART.
         relative_bias: Whether the decoder's blocks add a learned bias for each head and distance to their scores.
+        position_scale: Factor of the position embeddings. `embedding_scale` applies to their sum with the tokens'.
     """
 
     start_token: int = 0
     learned_positions: bool = False
     first_position: int = 0
     relative_bias: bool = False
+    position_scale: float = 1.0
 
     @property
     def max_answer_tokens(self) -> int:
@@ -130,7 +132,7 @@ class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
 
         :meta private:
         """
-        return p["positions"][positions + self.first_position] if self.learned_positions else 0
+        return self.position_scale * p["positions"][positions + self.first_position] if self.learned_positions else 0
 
     def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
         self._require(len(in_shape) == 1, f"a sample must be a vector, unlike {tuple(in_shape)}", "positions")
@@ -159,7 +161,7 @@ class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
         _, ids = self.split_samples(x)
         super()._backprop_embedding(p, ids, dh, g, ctx)
         if self.learned_positions and needs_gradient(g, "positions"):
-            embed_grad(g["positions"], np.nonzero(ids)[1] + self.first_position, dh)
+            embed_grad(g["positions"], np.nonzero(ids)[1] + self.first_position, self.position_scale * dh)
 
 
 @dataclass(frozen=True, kw_only=True)

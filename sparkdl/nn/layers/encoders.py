@@ -50,6 +50,7 @@ class TextEncoder(PackedTransformer):
         segments: Whether a negative ID marks a token of a second text, which gets the second segment embedding.
         learned_positions: Whether each position has an embedding. Rotation or relative distances may replace those.
         embedding_width: If positive, the size of the embeddings, which a dense layer projects to `width` as in ELECTRA.
+        position_scale: Factor of the position embeddings. `embedding_scale` applies to their sum with the tokens'.
     """
 
     sparse_tables = (TOKEN_TABLE,)
@@ -62,6 +63,7 @@ class TextEncoder(PackedTransformer):
     segments: bool = False
     learned_positions: bool = True
     embedding_width: int = 0
+    position_scale: float = 1.0
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {TOKEN_TABLE: range(in_shape[0])}
@@ -94,7 +96,7 @@ class TextEncoder(PackedTransformer):
         ids, types = self._list_tokens(x)
         h, _ = Embedding(*p["tokens"]["E"].shape).forward(p["tokens"], ids, Ctx())
         if self.learned_positions:
-            h += p["positions"][self._compute_position_ids(x)]
+            h += self.position_scale * p["positions"][self._compute_position_ids(x)]
         if self.token_types:
             h += p["types"][types]
         return h
@@ -104,7 +106,7 @@ class TextEncoder(PackedTransformer):
         if needs_gradient(g["tokens"], "E"):
             embed_grad(g["tokens"]["E"], ids.astype(np.intp), dh)
         if self.learned_positions and needs_gradient(g, "positions"):
-            embed_grad(g["positions"], self._compute_position_ids(x), dh)
+            embed_grad(g["positions"], self._compute_position_ids(x), self.position_scale * dh)
         if self.segments:
             embed_grad(g["types"], types, dh)
         elif self.token_types:

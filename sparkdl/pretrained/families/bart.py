@@ -45,6 +45,7 @@ def _read_options(config: Config, half: str) -> dict[str, Any]:
     """Return the layer arguments of the "encoder" or the "decoder". Those of the decoder include the encoder."""
     require_supported_options(config, tie_word_embeddings=True, is_decoder=False)
     heads = config[f"{half}_attention_heads"]
+    scale = config["d_model"] ** 0.5 if config.get("scale_embedding") else 1.0
     inner = {"encoder": nn.TextEncoder(pooling="none", **_read_options(config, "encoder"))} if half == "decoder" else {}
     return inner | {
         "vocabulary": config["vocab_size"],
@@ -57,7 +58,8 @@ def _read_options(config: Config, half: str) -> dict[str, Any]:
         "positions": config.get("max_position_embeddings", 1024) + FIRST_POSITION,
         "first_position": FIRST_POSITION,
         "activation": read_activation(config, "activation_function", "gelu"),
-        "embedding_scale": config["d_model"] ** 0.5 if config.get("scale_embedding") else 1.0,
+        "embedding_scale": scale,
+        "position_scale": 1 / scale,  # BART scales only the embeddings of the tokens
         "eps": 1e-5,
         "dropout": float(config.get("dropout", 0.1)),
     }
@@ -69,9 +71,8 @@ def _map_tensors(net: Any, prefix: str) -> list[TensorMapping]:
         encoder=({"norm": "encoder.layernorm_embedding"}, "encoder.layers", ENCODER_BLOCK),
         decoder=({"tokens": "shared", "norm": "decoder.layernorm_embedding"}, "decoder.layers", DECODER_BLOCK),
     )
-    # The layers scale the sum of both embeddings, but BART scales only that of the token.
-    for name, half in (("encoder/positions", "encoder"), ("positions", "decoder")):
-        mappings.append(TensorMapping(name, (f"{half}.embed_positions.weight",), divisor=net.embedding_scale))
+    mappings.append(TensorMapping("encoder/positions", ("encoder.embed_positions.weight",)))
+    mappings.append(TensorMapping("positions", ("decoder.embed_positions.weight",)))
     return [each._replace(sources=tuple(prefix + name for name in each.sources)) for each in mappings]
 
 
