@@ -57,3 +57,8 @@ def test_a_stopped_job_continues(model, tmp_path):
         predict.run(arguments)
     assert 0 < read_ledger(tmp_path / "second").rows.sum() < 200
     assert pd.read_parquet(tmp_path / "out")["prediction"].tolist() == model.predict_labels(rows).tolist()
+
+
+def test_the_driver_warns_of_a_truncated_prompt(model, spark, caplog):
+    model.transform(spark.createDataFrame([("my card " * 99,)], "prompt string")).collect()
+    assert "has over 80 tokens" in caplog.text
