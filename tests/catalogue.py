@@ -412,6 +412,9 @@ _BLOCK_OPTIONS = {
 }
 _EXTRA_NORMS = {"pre_norm": True, "embedding_norm": True, "output_norms": True, "head_norms": True, "norm": "rms"}
 _EXTRA_NORMS |= {"bias": False, "qkv_bias": True, "has_outliers": True}
+_DECODER_NORMS = _EXTRA_NORMS | {"has_outliers": False}
+_POST_NORM = {"pre_norm": False, "relative_bias": True}
+_GATED_HEAD = {"gated": True, "normalize": True, "head": nn.Dense(3)}
 _SEGMENT_ENCODER = replace(_TOKEN_ENCODER, pooling="cls", token_types=2, segments=True)
 _HYPOTHESES = nn.HypothesisScorer(_SEGMENT_ENCODER, 6, ((2, -3, -2), (2, -1, -4, -2)))
 _OPERATORS = nn.OperatorGraph(
@@ -626,6 +629,25 @@ LAYERS = [
     LayerCase("audio_encoder-stride", replace(_AUDIO, padding_stride=2), (132, 2), _spectrograms, discrete=True),
     LayerCase("speech_decoder", _WHISPER, (14,), _spoken_answers, discrete=True),
     LayerCase("encoder_decoder_pooler", _POOLER, (4,), _indices, discrete=True),
+    LayerCase("encoder_decoder-norms", replace(_T5, **_DECODER_NORMS), (6,), _prompts_and_answers, discrete=True),
+    LayerCase("speech_decoder-norms", replace(_WHISPER, **_DECODER_NORMS), (14,), _spoken_answers, discrete=True),
+    LayerCase(
+        "speech_decoder-post",
+        replace(_WHISPER, **_POST_NORM, gated=False, bias=True, tied=False, learned_positions=True),
+        (14,),
+        _spoken_answers,
+        discrete=True,
+    ),
+    LayerCase("audio_encoder-norms", replace(_AUDIO, **_EXTRA_NORMS, causal=True), (12, 2), _spectrograms, True),
+    LayerCase("audio_encoder-post", replace(_AUDIO, **_POST_NORM, **_GATED_HEAD), (12, 2), _spectrograms, True),
+    LayerCase("encoder_decoder_pooler-norms", replace(_POOLER, **_EXTRA_NORMS, **_GATED_HEAD), (4,), _indices, True),
+    LayerCase(
+        "encoder_decoder_pooler-post",
+        replace(_POOLER, **_POST_NORM, causal=False, learned_positions=False, token_types=2, segments=True),
+        (4,),
+        _indices,
+        discrete=True,
+    ),
     LayerCase(
         "text_decoder-qwen",
         replace(_DECODER, qkv_bias=True, head_norms=True, tied=False, lora_rank=1),
