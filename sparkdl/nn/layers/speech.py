@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -69,9 +69,10 @@ class SpeechDecoder(EncoderDecoder):
         return super().forward(p, x, ctx)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        return self.encoder.estimate_cost(self._get_source_shape(in_shape)).in_series_with(
-            super().estimate_cost(in_shape)
-        )
+        encoder = self.encoder.estimate_cost(self._get_source_shape(in_shape))
+        # The decoder declares the encoder's parameters too, so its cost already counts them.
+        encoder = replace(encoder, parameters=0, moved=encoder.moved - encoder.parameters)
+        return encoder.in_series_with(super().estimate_cost(in_shape))
 
     def count_activations(self, lengths: Array | float) -> Array:
         return np.asarray(super().count_activations(lengths) + self.encoder.count_activations(self.encoder.positions))
