@@ -383,7 +383,8 @@ _T5 = nn.EncoderDecoder(
     **_CROSS | {"depth": 2, "relative_bias": True, "attention_scale": 1.0, "tied": False},
 )
 _BART = nn.EncoderDecoder(
-    encoder=replace(_TOKEN_ENCODER, dropout=0.2),
+    encoder=replace(_TOKEN_ENCODER, dropout=0.2, position_scale=0.5),
+    position_scale=0.5,
     **_CROSS | {"positions": 6, "first_position": 2, "learned_positions": True, "start_token": 1},
     pre_norm=False,
     gated=False,

@@ -70,8 +70,8 @@ class SpeechDecoder(EncoderDecoder):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         encoder = self.encoder.estimate_cost(self._get_source_shape(in_shape))
-        # The decoder declares the encoder's parameters too, so its cost already counts them.
-        encoder = replace(encoder, parameters=0, moved=encoder.moved - encoder.parameters)
+        # The decoder's cost already counts the whole input and all parameters.
+        encoder = replace(encoder, parameters=0, moved=0)
         return encoder.in_series_with(super().estimate_cost(in_shape))
 
     def count_activations(self, lengths: Array | float) -> Array:
