@@ -19,7 +19,7 @@ from sparkdl.errors import InvalidValueError, require_package
 # The content of a file, an open file, or the struct {array, sampling_rate} of Hugging Face datasets.
 type Recording = bytes | BinaryIO | Mapping[str, Any]
 
-AUDIO_NAME = re.compile(r"(?is).*\.(wav|mp3|flac|og[ga]|opus|m4a|aac|aiff?|au|wma|caf|w64)")
+AUDIO_NAME = re.compile(r"(?is).*\.(wav|mp3|flac|og[ga]|opus|aiff?|au|caf|w64)")
 # The first bytes of WAV, FLAC, Ogg, MP3, AIFF, AU, CAF and Wave64 files.
 AUDIO_SIGNATURE = re.compile(
     rb"(?s)(RIF[FX]|RF64).{4}WAVE|fLaC|OggS|ID3[\2-\4]|\xff[\xe2\xe3\xf2-\xf5\xfa-\xfd]|FORM.{4}AIF|\.snd|caff\0|riff\."
@@ -27,6 +27,7 @@ AUDIO_SIGNATURE = re.compile(
 FORMATS = "WAV, FLAC, MP3 or Ogg"
 BLOCK_FRAMES = 1 << 16
 MIN_RATE = 1000  # in Hz
+CANCELED = 0.1  # of a channel's amplitude, below which the average has lost the sound
 # libsndfile reads what is left of a truncated WAV or Ogg file, and only logs that.
 MISSING_DATA = re.compile(r"(?:data|SSND) : (\d+) \(should be (\d+)\)")
 CUT_PAGE = "lacks an end-of-stream bit.\nOgg: Junk after the last page"
@@ -101,13 +102,19 @@ def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, bool
         frames = 0
         while len(block := sound.read(min(BLOCK_FRAMES, sound.frames - frames), "float32", always_2d=True)):
             frames += len(block)
-            yield sound.samplerate, block.mean(axis=1)
+            yield sound.samplerate, _mix_channels(block)
         declared, actual = map(int, (MISSING_DATA.findall(sound.extra_info) or [(0, 0)])[0])
         is_short = actual + 1 < declared < UNKNOWN_SIZE or (has_length and frames < 0.99 * sound.frames < UNKNOWN_SIZE)
         if is_short or CUT_PAGE in sound.extra_info or (not frames and file.seek(0, io.SEEK_END) > HEADER_BYTES):
             raise InvalidValueError(f"the file is truncated after {frames / sound.samplerate:.1f} seconds")
         rest = _peek(file, 0)
         return sound.format == "MP3" and len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest) is not None
+
+
+def _mix_channels(block: Array) -> Array:
+    """Return the average (T,) of a block (T, channels), or its first channel if opposite polarities cancel out."""
+    average = block.mean(axis=1)
+    return np.asarray(block[:, 0].copy() if abs(average).max() < CANCELED * abs(block[:, 0]).max() else average)
 
 
 def _peek(file: BinaryIO, offset: int) -> bytes:

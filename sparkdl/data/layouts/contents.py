@@ -21,7 +21,8 @@ TEXTS = "text files"
 MEDIA = (IMAGES, AUDIO)
 FILE_NAMES = {
     IMAGES: IMAGE_NAME,
-    AUDIO: AUDIO_NAME,
+    # The formats that cannot be decoded become invalid rows.
+    AUDIO: re.compile(rf"{AUDIO_NAME.pattern}|.*\.(m4a|aac|wma)"),
     "MIDI files": re.compile(r"(?is).*\.midi?"),
     "videos": re.compile(r"(?is).*\.(mp4|avi|mov|mkv|webm|mpe?g|wmv|flv)"),
     "medical scans": re.compile(r"(?is).*\.(dcm|dicom|nii(\.gz)?|nrrd|mh[ad]|svs)"),

@@ -15,10 +15,11 @@ from typing import NamedTuple
 import pyarrow as pa
 from pyarrow import fs
 
+from sparkdl._base.audio import AUDIO_NAME
 from sparkdl._base.credentials import redact
 from sparkdl.data.layouts.contents import get_stem
 from sparkdl.data.layouts.words import find_split, names_images, names_masks
-from sparkdl.data.vision.values import MEDIA_NAME
+from sparkdl.data.vision.values import IMAGE_NAME, MEDIA_NAME
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote
@@ -136,7 +137,9 @@ def _index_groups(
     if len(ranked) > 1:  # the files of one table may also be spread over all folders
         ranked.append(list(images))
     paths = [[posixpath.join(each, file) for each in group for file in images[each]] for group in ranked]
-    return [cache(partial(_index_by_name, each, depths)) for each in paths]
+    # An id that names both an image and a recording means the image.
+    by_type = [list(filter(name.fullmatch, each)) for name in (IMAGE_NAME, AUDIO_NAME) for each in paths]
+    return [cache(partial(_index_by_name, each, depths)) for each in by_type]
 
 
 def _index_by_name(paths: Iterable[str], depths: Iterable[int]) -> dict[str, list[str]]:

@@ -95,7 +95,8 @@ def select_features(
             lost += [column] if kind is None and _is_lost(column, given) else []
         else:
             features[column.name] = kind or {}
-    if informative := {name: kind for name, kind in features.items() if name not in given.row_ids}:
+    row_ids = set(given.row_ids) - {column.name for column in columns if column.holds == "images"}
+    if informative := {name: kind for name, kind in features.items() if name not in row_ids}:
         for column in (column for column in columns if column.name in features and column.name not in informative):
             advice = f". If its words matter, pass spec={json.dumps({'columns': {column.name: 'text'}})}"
             skipped[column.name] = "it identifies rows" + advice * is_text(column.type)
@@ -138,6 +139,7 @@ def _resolve_files(
     """Decide which path columns are read as images. Return the profiles, the reasons for skipping, and warnings.
 
     Beside other features, image ids that repeat stay categories, such as the film ID in a table of ratings.
+    Ids of recordings open no files there, because such a table usually holds their extracted features.
     """
     forms = "image paths", "image ids", "file names"
     paths, ids, names = ([c.name for c in columns if c.holds == form] for form in forms)
@@ -150,12 +152,13 @@ def _resolve_files(
     elif given.stored_features or not given.reads_table or given.unlabeled_task:
         images = [name for name in paths + ids if name in given.stored_images or (name in paths and given.features)]
     else:
-        distinct = [column.name for column in columns if column.name in ids and column.is_distinct]
+        distinct = [c.name for c in columns if c.name in ids and c.is_distinct and not c.is_audio]
         images = [name for name in paths or distinct if name not in given.declared]
     if not paths and len(images) > 1:
         raise DataError(
             f"One column must name the images; got {format_names(ids)}. Choose it with features= or --features."
         )
+    columns = [replace(c, holds="values") if c.name in ids and c.is_audio else c for c in columns]
     return [replace(column, holds="images") if column.name in images else column for column in columns], {}, warnings
 
 
@@ -184,7 +187,7 @@ def _find_main_input(
     if has_nested:
         keys |= {column.name for column in columns if given.was_left_out(column.name) and not column.lists}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
-    sounds = [column.name for column in columns if column.is_audio]
+    sounds = [column.name for column in columns if column.is_audio and column.name in images]
     if given.modality == "audio" or (sounds and given.task == GENERATION and not given.modality):
         reason = f"{given.network or 'the model'} reads only audio"
         return None, {column.name: reason for column in columns if column.name not in sounds}

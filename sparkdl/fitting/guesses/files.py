@@ -20,7 +20,7 @@ FileContent = Literal["images", "image paths", "image ids", "file names"]
 
 SAMPLE_VALUES = 50
 IMAGE_WORD = re.compile(r"(?i)(image|img|photo|picture|file)(_?(name|number|no))?$")
-OTHER_FILE_NAME = re.compile(r"(?is).+\.(mp4|avi|mov|mkv|dcm|nii(\.gz)?|np[yz]|mat|h5|pt|pdf|txt)")
+OTHER_FILE_NAME = re.compile(r"(?is).+\.(mp4|m4a|avi|mov|mkv|dcm|nii(\.gz)?|np[yz]|mat|h5|pt|pdf|txt)")
 
 
 def find_file_content(name: str, column: pa.Array, table_path: str) -> FileContent | None:
@@ -69,4 +69,6 @@ def _classify_values(column: pa.Array, table_path: str) -> FileContent | None:
     folder = (table_path and find_table_folder(table_path)) or ""
     is_stored = any(re.match(r"(?!https?:)[\w+.-]+:/", path, re.IGNORECASE) for path in paths)
     exists = any(os.path.isfile(path) or os.path.isfile(os.path.join(folder, path)) for path in paths)
-    return "image paths" if is_stored or exists else "file names"
+    if is_stored or exists:
+        return "image paths"
+    return None if paths[0].lower().endswith(".au") else "file names"  # Australian domains and email addresses

@@ -35,7 +35,8 @@ def list_row_ids(columns: Iterable[ColumnProfile], sample: pa.Table, source: Sou
 
 
 def _may_be_row_id(column: ColumnProfile, sample: pa.ChunkedArray) -> bool:
-    if column.holds != "values" or column.kind not in ("number", "category") or not column.distinct_values:
+    is_plain = column.holds == "values" or (column.holds == "image ids" and column.is_audio)
+    if not is_plain or column.kind not in ("number", "category") or not column.distinct_values:
         return False
     values = decode_arrow_encodings(sample.combine_chunks())
     if pc.max(pc.value_counts(values).field("counts")).as_py() > MAX_REPEATS:

@@ -276,7 +276,10 @@ KINDS = {
             "paths": inputs.beside_sounds("y", file=spell("clips/{}.wav", range(24)), y=[0, 1] * 12),
             "ids": inputs.beside_sounds("y", id=range(24), y=[0, 1] * 12),
         },
-        leaves={"repeated ids": inputs.beside_sounds("y", id=[*range(12)] * 2, z=PRICES[:24], y=[0, 1] * 12)},
+        leaves={
+            "repeated ids": inputs.beside_sounds("y", id=[*range(12)] * 2, z=PRICES[:24], y=[0, 1] * 12),
+            "ids beside features": inputs.beside_sounds("y", id=range(24), z=PRICES[:24], y=[0, 1] * 12),
+        },
     ),
     "keys": Rule(
         r"^(?!.*(key|index|income|price): )",

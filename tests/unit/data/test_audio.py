@@ -3,11 +3,14 @@
 import tracemalloc
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 
+import sparkdl
 from sparkdl._base.audio import AUDIO_SIGNATURE, iter_samples
 from sparkdl.data.tabular.kinds.audio import measure_recordings, open_recording
+from sparkdl.fitting.guesses.files import find_file_content
 from sparkdl.pretrained.spectrograms import AudioProcessor
 from tests.support.speech import RATE, encode, make_sound
 
@@ -26,6 +29,30 @@ def test_channels_are_averaged_and_resampled(file_format, rate):
     file = encode(np.column_stack([1.5 * tone, 0.5 * tone]), file_format, rate)
     assert AUDIO_SIGNATURE.match(file)
     np.testing.assert_allclose(decode(file), make_sound(2, pitch=440), atol=0.03)
+
+
+def test_channels_of_opposite_polarity_do_not_cancel_out():
+    tone = make_sound(1)
+    np.testing.assert_array_equal(decode(encode(np.column_stack([tone, -0.99 * tone]))), tone)
+
+
+@pytest.mark.parametrize(
+    ("name", "content"), [("{}.au", "image paths"), ("shop{}.com.au", None), ("{}.m4a", "file names")]
+)
+def test_only_files_that_can_be_decoded_are_guessed_to_be_recordings(tmp_path, name, content):
+    for file in ("0.au", "1.au", "0.m4a", "1.m4a"):
+        (tmp_path / file).touch()
+    table = tmp_path / "rows.csv"
+    table.touch()
+    assert find_file_content("source", pa.array(map(name.format, range(2))), str(table)) == content
+
+
+def test_a_table_of_extracted_features_ignores_the_recordings_beside_it(tmp_path):
+    rows = pd.DataFrame({"id": range(60), "tempo": NOISE[:60], "y": ["pop", "jazz"] * 30})
+    rows.to_csv(tmp_path / "rows.csv", index=False)
+    for i in rows["id"]:
+        (tmp_path / f"{i}.wav").touch()
+    assert sparkdl.fit(tmp_path / "rows.csv", label="y", epochs=1, workers=1).data.spec.features == ("tempo",)
 
 
 def test_a_struct_of_samples_equals_its_file():

@@ -312,3 +312,11 @@ def test_labels_and_distant_files_are_not_named_files(tmp_path):
     assert not find_named_files(table, ["0", "1", "2", "0", "1"])
     assert not find_named_files(table, ["x0", "x1", "x2"])
     assert next(read_path(table))["y"].to_pylist() == [0, 1, 0]
+
+
+@pytest.mark.parametrize("sounds", ["shots", "train"])
+def test_an_id_of_an_image_and_a_recording_means_the_image(tmp_path, sounds):
+    write_files(tmp_path, f"shots/#.png {sounds}/#.wav")
+    table = write_table(tmp_path / "train.csv", id=[0, 1, 2], y=[0, 1, 0])
+    assert read(table, spec=DataSpec("id", "y", image="encoded"))[2]["id"].endswith("2.png")
+    assert find_named_files(table, ["0.wav", "1.wav"]).resolve("1.wav").endswith(f"{sounds}/1.wav")
