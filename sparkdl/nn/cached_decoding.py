@@ -74,9 +74,10 @@ def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1
 
 def _prepare_products(net: EncoderDecoder, p: Params, packs: bool) -> Params:
     """Return the parameters with the output layer as "logits", and with `packs` as many packed matrices as fit."""
-    W = net.get_output_table(p).T
+    table = net.get_output_table(p).T
+    W: Array | Int8Matrix = table
     if isinstance(key := p["block_0"]["qkv"]["W"], Int8Matrix):
-        W = _OUTPUT_LAYERS.get(key) or _OUTPUT_LAYERS.setdefault(key, type(key).quantize(W.copy()))
+        W = _OUTPUT_LAYERS.get(key) or _OUTPUT_LAYERS.setdefault(key, type(key).quantize(table.copy()))
     room = CACHE_VALUES * (packs and are_kernels_enabled(W.dtype) and not uses_bfloat16(W.dtype))
 
     def pack(dense: Params) -> Params:

@@ -175,7 +175,8 @@ class _Beams:
         self.search = search
         self.rngs = rngs
         self.candidates = 1 + max(1, len(search.stops))  # for each beam, so that one of them does not end
-        self.totals = np.tile(np.float32([0, *[-np.inf] * (search.num_beams - 1)]), count)  # all beams start equal
+        first = np.array([0, *[-np.inf] * (search.num_beams - 1)], np.float32)  # all beams start equal
+        self.totals = np.tile(first, count)
         self.ranks: list[list[float]] = [[] for _ in range(count)]  # of each row's best finished answers, descending
         self.answers = [Answer([], 0.0)] * count
 

@@ -69,5 +69,13 @@ def build_plain_format(tokenizer: Tokenizer, configs: Config, max_answer_tokens:
     """Return the format of a model with this tokenizer and these configuration files."""
     is_bpe = type(load_tokenizer(tokenizer.definition).model).__name__ == "BPE"  # which transformers never cleans
     cleans = bool(configs[TOKENIZER_CONFIG].get("clean_up_tokenization_spaces")) and not is_bpe
-    base = tokenizer.definition, "", {}, read_search(configs[GENERATION_CONFIG]).stops
-    return PlainFormat(*base, tokenizer=tokenizer, max_answer_tokens=max_answer_tokens, cleans_spaces=cleans)
+    stops = read_search(configs[GENERATION_CONFIG]).stops
+    return PlainFormat(
+        tokenizer.definition,
+        "",
+        {},
+        stops,
+        tokenizer=tokenizer,
+        max_answer_tokens=max_answer_tokens,
+        cleans_spaces=cleans,
+    )

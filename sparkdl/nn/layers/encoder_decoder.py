@@ -7,7 +7,7 @@ from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import cast
 
 import numpy as np
 
@@ -74,7 +74,7 @@ class CrossAttendingTransformer(PackedTransformer):
         return [f"encoder/{name}" for name in names] + super().list_product_weights(in_shape)
 
     def _start_chunk(self, x: Array, ctx: Ctx, seeds: list[int], keep_cache: bool) -> TransformerPass:
-        run: Any = super()._start_chunk(x, ctx, seeds, keep_cache)
+        run = cast(CrossAttentionPass, super()._start_chunk(x, ctx, seeds, keep_cache))
         run.encoder_ctx = replace(run.ctx, dx=False, mask_seed=ctx.mask_seed)
         return run
 
@@ -262,7 +262,7 @@ class CrossAttentionPass(TransformerPass):
     def _attend_to_memory(self, p: Params, q: Array) -> Array:
         """Return the attention's results for the queries q (T, heads, d) in the block with parameters `p`."""
         kv, y = self.project_memory(p), np.empty_like(q)
-        samples = self._iter_samples((q, y), kv)
+        samples = self._iter_samples((q, y), tuple(kv))
         weights = [attention(own, k, v, None, False, out, for_backward=self.ctx.keep) for own, out, k, v in samples]
         self._save_for_backward((q, kv, weights))
         return y
@@ -276,6 +276,7 @@ class CrossAttentionPass(TransformerPass):
 
 
 class _AnswerPass(CrossAttentionPass, DecoderPass):
+    net: EncoderDecoder
     shares_prefix = False  # the states of equal tokens depend on the encoder's input
 
 
