@@ -6,8 +6,10 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl.cli.commands import predict
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from sparkdl.lake.validation.statistics import classify_columns
 from tests.support.speech import WHISPER, encode, make_sound
 
 pytestmark = pytest.mark.long
@@ -49,3 +51,22 @@ def test_tasks_are_sized_by_seconds(spark, model, tmp_path):
     tasks = [task for (task,) in rows.select(F.spark_partition_id()).collect()]
     assert tasks[0] not in tasks[1:]
     assert len(set(tasks[1:])) == 1
+
+
+def test_recordings_are_not_monitored_as_images(spark, model):
+    rows = spark.createDataFrame([(encode(make_sound(1)),)], "audio binary")
+    groups, contents = classify_columns(rows, model.data.spec, "values", has_tags=False)
+    assert (groups.others, contents) == (("audio",), {})
+
+
+def test_a_resumable_job_does_not_warn_of_its_own_tasks(spark, model, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("sparkdl.data.spark.scoring_tasks.LONG_TASK_S", 0)
+    monkeypatch.setattr("sparkdl.lake.output.resuming.MIN_ROWS", 1)
+    monkeypatch.setattr(predict, "is_spark_requested", lambda _: True)
+    model.save(tmp_path / "model")
+    (tmp_path / "calls").mkdir()
+    for i in range(4):
+        (tmp_path / "calls" / f"{i}.wav").write_bytes(encode(make_sound(1, i)))
+    predict.run(predict.parse_args([str(tmp_path / name) for name in ("model", "calls", "out.csv")]))
+    assert len(pd.read_csv(tmp_path / "out.csv")) == 4
+    assert "repartition" not in caplog.text

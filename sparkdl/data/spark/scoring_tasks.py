@@ -149,7 +149,8 @@ def _warn_of_unsplit_rows(plan: InputPlan, seconds: float, slots: int, tasks: in
     last = plan.last_exchange
     count = CHOSEN_COUNT.match(last)
     partitions = plan.partitions or (int(count[1] or count[2]) if count else 0)
-    if partitions >= slots and seconds / partitions > LONG_TASK_S:
+    is_sized = "__sparkdl_" in last  # by a resumable job, which has counted the rows
+    if partitions >= slots and seconds / partitions > LONG_TASK_S and not is_sized:
         inform(
             log,
             "Each of the model's %d tasks may take %.0f minutes. Filter the rows before scoring them, or call "

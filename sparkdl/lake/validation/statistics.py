@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.data import Events, Image, Number, Text
+from sparkdl.data import Audio, Events, Image, Number, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import quote_column
@@ -305,6 +305,8 @@ def _find_content(
     name: str, spark_type: str, kind: Kind | None, spec: DataSpec, sample: pa.Array | None
 ) -> Content | None:
     """Return the content type of a summarized feature, or else None. `sample` holds its first strings."""
+    if isinstance(kind, Audio):  # whose bytes would be measured as pixels
+        return None
     strings = [] if sample is None else sample.drop_null().to_pylist()
     is_named = spec.features == (name,) and bool(strings) and all(map(IMAGE_NAME.fullmatch, strings))
     is_file = spark_type == "binary" or spark_type.startswith(("struct<bytes:", "struct<origin:", "struct<path:"))
