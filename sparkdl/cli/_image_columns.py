@@ -13,6 +13,7 @@ from sparkdl._base.resources import is_cluster_driver
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.data.io.image_files import LABEL
 from sparkdl.data.layouts.matching import MASK
+from sparkdl.data.tabular.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.guesses.folders import open_folder
 from sparkdl.fitting.guesses.kinds import DEFAULT_ENCODER
@@ -72,7 +73,7 @@ def apply_layout(args: argparse.Namespace, spark: SparkSession | None) -> dict[s
 
 def warn_unless_shipped(column: str, encoder: str, revision: str) -> None:
     """On a cluster's driver, say how to ship the default encoder, which `sparkdl submit` could not foresee."""
-    if encoder != DEFAULT_ENCODER or not is_cluster_driver():
+    if encoder not in (DEFAULT_ENCODER, DEFAULT_AUDIO_ENCODER) or not is_cluster_driver():
         return
     from sparkdl.pretrained.shipped import find_shipped_model
 

@@ -223,8 +223,9 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     goal = f"{task.family} of {spec.label!r}" if task.needs_label else task.name
     print(f"task: {goal} from {len(spec.features)} feature column(s)", flush=True)
     for name, kind in select_pretrained(spec.columns).items():
-        if inferred.features.get(name, {}).get("kind") == "image":
-            print(f"column {name!r} is read as images, with the encoder {kind.encoder}", flush=True)
+        if inferred.features.get(name, {}).get("kind") in ("image", "audio"):
+            files = "images" if kind.modality == "image" else "recordings"
+            print(f"column {name!r} is read as {files}, with the encoder {kind.encoder}", flush=True)
             warn_unless_shipped(name, kind.encoder, kind.revision)
     if task.has_tags and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")

@@ -13,7 +13,7 @@ import sparkdl
 from sparkdl import pretrained
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.apps.text.networks import find_decoder
-from sparkdl.cli.commands import predict
+from sparkdl.cli.commands import predict, train
 from sparkdl.data import Audio, Speech
 from sparkdl.errors import ConfigError, DataError, SparkdlError
 from sparkdl.nn.search import Answer
@@ -192,6 +192,17 @@ def test_a_folder_of_sounds_trains_a_frozen_encoder(tmp_path, monkeypatch):
     model = sparkdl.fit(str(tmp_path), **QUIET)
     assert model.data.spec.columns == {"audio": Audio(str(WHISPER))}
     assert model.predict_labels(rows).tolist() == rows["label"].tolist()
+
+
+def test_a_cluster_job_says_how_to_ship_the_default_encoder(tmp_path, monkeypatch, caplog, capsys):
+    for module in ("fitting.guesses.kinds", "cli._image_columns"):
+        monkeypatch.setattr(f"sparkdl.{module}.DEFAULT_AUDIO_ENCODER", str(WHISPER))
+    monkeypatch.setattr("sparkdl.cli._image_columns.is_cluster_driver", lambda: True)
+    write_classes(tmp_path / "sounds")
+    flags = ["--data", tmp_path / "sounds", "--output", tmp_path / "out", "--set", "training.epochs=1"]
+    train.run(train.parse_args(list(map(str, flags))))
+    assert "column 'audio' is read as recordings" in capsys.readouterr().out
+    assert f"--set data.columns.audio.encoder={WHISPER}" in caplog.text
 
 
 def test_a_frozen_encoder_hears_the_whole_recording():
