@@ -8,6 +8,7 @@ other annotation pass through unchanged. Errors have the form `FILE: KEY must be
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -328,7 +329,10 @@ class Schema:
         return list_config_keys(cls)
 
     def _find_type_codec(self, annotation: Any) -> ClassRegistry | Codec | None:
-        return self.choices.get(split_annotated(annotation)[0])
+        plain = split_annotated(annotation)[0]
+        # An abstract class, such as one kind of layer, is chosen like its base.
+        kinds = plain.__mro__ if inspect.isabstract(plain) else (plain,)
+        return next((self.choices[kind] for kind in kinds if kind in self.choices), None)
 
     def _deserialize_with_codec(self, codec: ClassRegistry | Codec, value: Any, location: ConfigLocation) -> Any:
         if isinstance(codec, Codec):
