@@ -28,6 +28,7 @@ CONF = ROOT / "conf" / "retrain-flights.toml"
 LENIENT = ("evaluation.confidence=0.001", "evaluation.margin=0.1")
 SMALL = ("lake.since=2013-01-28", "training.epochs=1", "window.first=2", *LENIENT)
 MOST_JOBS = 26  # Spark jobs per run; each costs at least 0.1 s
+SNAPSHOT_JOBS = 3  # until two partitions are learned, a run also tests whether they are snapshots of the same rows
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +71,7 @@ def test_runs_train_on_each_row_once(
     assert latest is not None
     manifest = json.loads(Path(latest.folder, "manifest.json").read_text())
     assert {partition[0]: partition[5] for partition in manifest["partitions"]} == rows
-    assert jobs <= MOST_JOBS
+    assert jobs <= MOST_JOBS + SNAPSHOT_JOBS
     assert Path(registry.root, "index.html").exists()
     too_early, *again = retrain_range(config, "2013-01-29", "2013-01-31", spark=spark, force=False)
     assert "as of 2013-01-31, later than 2013-01-29" in str(too_early)
