@@ -11,7 +11,6 @@ import logging
 import math
 import os
 import uuid
-from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 
@@ -52,7 +51,7 @@ def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, outp
 
     def read_parts() -> Iterator[pa.RecordBatch]:
         parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
-        return _number_copies(scorer, parts) if scorer.row_cost.is_sampled else parts
+        return scorer.number_copies(parts)
 
     with closing(_continue_scoring(scorer, read_parts, rows, progress)) as results:
         yield results
@@ -79,20 +78,6 @@ def _open_progress(job: ScoringJob, output: str, scorer: Scorer) -> Progress | N
     return progress
 
 
-def _number_copies(scorer: Scorer, parts: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Yield the batches with an added column `COPY`, which counts the earlier rows that have the same features.
-
-    A language model uses this count to sample different answers for duplicate prompts in different batches.
-    """
-    counts = Counter[str]()
-    for part in parts:
-        copies = []
-        for row in map(repr, _select_features(scorer, part).to_pylist()):
-            copies.append(counts[row])
-            counts[row] += 1
-        yield pa.record_batch([*part.columns, pa.array(copies)], [*part.schema.names, COPY])
-
-
 def _select_features(scorer: Scorer, part: pa.RecordBatch) -> pa.RecordBatch:
     return part.select(select_sources(part.schema.names, [*scorer.data.scoring_spec.required_columns, COPY]))
 
@@ -106,7 +91,7 @@ def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch]) -> Results
             pending.append(batch)
             yield batch
 
-    for scored in scorer.score_batches(remember_batches(), split=False):
+    for scored in scorer.score_batches(scorer.number_copies(remember_batches()), split=False):
         yield pending.pop(), scored
 
 

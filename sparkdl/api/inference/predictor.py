@@ -49,6 +49,8 @@ class Predictor:
 
     def _predict_chunks(self, x: Features) -> Iterable[Array]:
         scorer = self._scorer
+        if scorer.samples_answers:
+            return [scorer.predict(convert_prediction_input(x, scorer.data))]
         if scorer.reads_rows:
             rows = convert_prediction_input(x, scorer.data)
             return [scorer.predict(rows) if isinstance(rows, np.ndarray) else scorer.predict_steps(rows)]

@@ -24,7 +24,7 @@ from sparkdl.data.info import get_statistics
 from sparkdl.data.io.normalize import find_present_values
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
-from sparkdl.data.row_cost import RowCost, estimate_row_cost
+from sparkdl.data.row_cost import COPY, RowCost, estimate_row_cost
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, features_to_array, labeled_batch_to_arrays
 from sparkdl.data.spec import DataSpec
@@ -241,7 +241,32 @@ class Scorer:
 
     def predict(self, rows: Iterable[pa.RecordBatch] | Array) -> Array:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
+        if self.samples_answers and not isinstance(rows, np.ndarray):
+            return self.predict_labels(rows)
         return self.apply_to_preprocessed_rows(self.predict_preprocessed, rows)
+
+    @property
+    def samples_answers(self) -> bool:
+        """Whether the model is a language model that samples its answers."""
+        return self._decoder.generates and self.row_cost.is_sampled
+
+    def number_copies(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Yield the batches, with the column `COPY` if the model samples its answers.
+
+        That column counts the earlier rows with the same features, so that copies in different batches get different
+        answers.
+        """
+        names = self.data.scoring_spec.required_columns
+        counts = Counter[str]()
+        for batch in batches:
+            if not self.samples_answers or COPY in batch.schema.names:
+                yield batch
+                continue
+            copies = []
+            for row in map(repr, match_batch(batch, names).select(names).to_pylist()):
+                copies.append(counts[row])
+                counts[row] += 1
+            yield batch.append_column(COPY, pa.array(copies, pa.int64()))
 
     def predict_preprocessed(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed from `rows`."""
@@ -315,10 +340,10 @@ class Scorer:
 
     def predict_labels(self, rows: Iterable[pa.RecordBatch] | Array) -> Array:
         """Predict class labels, and keep the probabilities of only one chunk of rows at a time."""
-        if isinstance(rows, np.ndarray) or not self._decoder.reads_rows:
+        if isinstance(rows, np.ndarray) or not (self._decoder.reads_rows or self.samples_answers):
             return np.concatenate(list(map(self.decode_labels, self.apply_to_chunks(self._score_classes, rows))))
         chunks = [np.empty(0, object)]
-        for x, valid, batch, _ in self._preprocess_in_chunks(rows):
+        for x, valid, batch, _ in self._preprocess_in_chunks(self.number_copies(rows)):
             chunks.append(np.full(len(valid), None))
             y = self.predict_preprocessed(x, batch.filter(pa.array(valid)))
             chunks[-1][valid] = self._bind_decoder(batch, valid).decode_labels(y, self.outputs)

@@ -381,3 +381,12 @@ def test_a_model_that_an_executor_cannot_hold_is_refused(monkeypatch):
     with pytest.raises(ConfigError, match=r"executor's container.*activations.*Raise spark\.executor\.memoryOverhead"):
         fit_briefly(UNEVEN, label="y")
     assert fit_briefly(UNEVEN, label="y", training={"microbatch_size": 1}).updates == 1
+
+
+def test_copies_of_a_prompt_get_their_own_samples_in_every_batch():
+    sampler = sparkdl.from_pretrained(GOLDEN / "llama", "prompt").with_generation(temperature=5.0, max_new_tokens=6)
+    half = pa.table({"prompt": ["a 0"] * 8})
+    parts = pa.concat_tables([half, half])
+    expected = sampler.predict_labels(parts.combine_chunks()).tolist()
+    assert len(set(expected)) > 8
+    assert sampler.predict_labels(parts).tolist() == sampler.predict(parts).tolist() == expected
