@@ -685,10 +685,10 @@ def test_a_denoiser_on_spark_gives_the_local_results(denoising, denoiser, spark)
         np.testing.assert_allclose([sum(why.values()) for why in scored["why"]], scored["prediction"])
         assert scored["is_anomaly"].tolist() == scored["sql"].tolist() == model.predict_labels(rows).tolist()
     else:
-        restored = model.reconstruct(df).toPandas()
+        restored = model.reconstruct(df).toArrow()
         expected = model.reconstruct(rows)
         np.testing.assert_allclose(restored["z"], expected["z"], rtol=1e-5)
-        assert restored["side"].tolist() == expected["side"].to_pylist()
+        assert restored["side"].to_pylist() == expected["side"].to_pylist()
         embedded = model.embed(df, output_types="plain").collect()
         np.testing.assert_allclose([row.embedding for row in embedded], model.embed(rows), atol=1e-5)
 
