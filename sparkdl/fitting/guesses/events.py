@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import re
 from collections.abc import Iterator, Mapping
@@ -26,6 +27,9 @@ log = logging.getLogger(__name__)
 
 AGE = "age"  # the field that `attach_events` adds
 TIME_NAME = re.compile(r"(?i)(.*[_ .])?(time|timestamp|ts|t|date|datetime|epoch)(_[mun]?s)?|.*_at")
+ROW_TIME_NAME = re.compile(
+    r"(?i)date|datetime|day|ds|dt|month|now|time|timestamp|ts|week|(as_?of|cutoff|prediction|reference|snapshot).*"
+)
 EPOCH_DAYS = (3650, 47500)  # from 1980 to 2100, the range of numbers that may be Unix times
 MIN_SHARED = 0.5  # of a field's events, whose category must occur in a column of another name
 MIN_SHARED_VALUES = 3  # flags such as "yes" and "no" are shared by chance
@@ -38,7 +42,7 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
 
     Raises:
         ConfigError: If the kind names a column that is no feature, or a field that the events lack, or if
-            the events follow a `valid_time` that is no feature.
+            events follow their row's time and the kind does not name that time.
         DataError: If no field can be read.
     """
     for other in given.row_columns:
@@ -58,8 +62,11 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
     if not (given.numbers or given.categories or given.times):
         columns = {each: decode_arrow_encodings(sample[each].combine_chunks()) for each in sample.column_names}
         kind = _choose_fields(name, given, events, row, spec.min_stored_rows)
-        if spec.valid_time in columns and kind.times and not (kind.time or kind.age):
+        is_unanchored = bool(kind.times) and not (kind.time or kind.age)
+        if is_unanchored and spec.valid_time in columns:
             kind = _limit_to_row_time(name, kind, spec, columns[spec.valid_time], events[kind.times[0]], row)
+        elif is_unanchored:
+            _reject_later_events(name, columns, events[kind.times[0]], row)
         columns = {each: columns[each] for each in spec.features}
         kind = replace(kind, matches=given.matches or tuple(_find_matches(kind, events, columns))[:MAX_MATCHES])
     if kind.time and not kind.age_fields:
@@ -89,6 +96,19 @@ def _limit_to_row_time(name: str, kind: Events, spec: DataSpec, now: pa.Array, t
     return kind
 
 
+def _reject_later_events(name: str, columns: Mapping[str, pa.Array], times: pa.Array, row: Array) -> None:
+    """Raise ConfigError if a column seems to be the time of prediction, and a row has events before and after it."""
+    for column, now in columns.items():
+        if ROW_TIME_NAME.fullmatch(column) and _classify(column, now) == "times":
+            ages = _read(read_days, now)[row] - _read(read_days, times)
+            if np.isin(row[ages < 0], row[ages > 0]).any():
+                raise ConfigError(
+                    f"The events in column {name!r} must precede the time of prediction; got some after their row's "
+                    f'{column!r}. To drop those, set data.columns.{name} = {{kind = "events", time = "{column}"}}. '
+                    "To keep them, list the fields there instead."
+                )
+
+
 def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row: Array, min_rows: int) -> Events:
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "times": [], "": []}
     for key, values in events.items():
@@ -115,6 +135,8 @@ def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row
         ages = _read(read_numbers, events[AGE])
         # Unlike a person's age, that of an event falls as its time rises.
         agreeing = [key for key in times if not ((np.diff(ages) * np.diff(days[key]) > 0) & (np.diff(row) == 0)).any()]
+        # `attach_events` puts the event's own time directly before its age.
+        agreeing.sort(key=lambda key: (key, AGE) not in itertools.pairwise(events))
         is_elapsed = np.count_nonzero(ages < 0) <= np.count_nonzero(ages > 0) and (agreeing or not times)
         age = AGE if is_elapsed else ""
         times = list(dict.fromkeys([*agreeing, *times])) if is_elapsed else times

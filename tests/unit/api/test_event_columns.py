@@ -246,3 +246,30 @@ def test_the_numbers_of_the_only_two_histories_are_not_stored():
     (encoder,) = list_event_encoders(model.data.preprocess)
     assert not any(scaling.center for scaling in encoder.scalings)
     assert np.isfinite(model.predict(rows)).all()
+
+
+@pytest.mark.parametrize(
+    "write", [lambda t: t, lambda t: t.astype(str), lambda t: t.astype("datetime64[ms]").astype("int64")]
+)
+def test_an_attached_time_that_has_not_yet_come_is_missing(write):
+    days = pd.Series(pd.date_range(START, periods=40))
+    rows = pd.DataFrame({"id": range(40), "day": write(days), "y": [0, 1] * 20})
+
+    def attach(returned_after):
+        hours = {"ts": -100, "joined_at": -9000, "returned_at": returned_after}
+        orders = pd.DataFrame({name: write(days + pd.to_timedelta(each, "h")) for name, each in hours.items()})
+        joined = sparkdl.attach_events(rows, orders.assign(id=rows.id), key="id", time="day", event_time="ts")
+        return joined[["events", "y"]]
+
+    model = fit(attach(-np.arange(1, 41)), "mlp")
+    at_once, later, earlier = (model.predict(attach(hours)) for hours in (0, 200, -1))
+    np.testing.assert_allclose(at_once, later, atol=1e-6)
+    assert np.abs(earlier - later).min() > 1e-5
+
+
+def test_events_on_both_sides_of_an_undeclared_time_are_refused():
+    rows = pd.DataFrame(draw_rows(60)).assign(now=lambda rows: rows.now - pd.Timedelta(days=20))
+    with pytest.raises(ConfigError, match='time = "now"'):
+        fit(rows)
+    assert get_kind(fit(rows, spec=TIMED)).time == "now"
+    assert not get_kind(fit(rows.rename(columns={"now": "last_complaint"}))).time

@@ -37,6 +37,7 @@ from sparkdl.errors import ConfigError, InvalidValueError
 CODE_BITS = 24  # of a hash, which float32 holds exactly
 MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
+TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
 MIN_EVENTS = 20  # fewer may all lack a field by chance
 
 Reader = Callable[[str, pa.Array, Markers, InvalidRowCollector], Array]
@@ -59,8 +60,9 @@ class Events(VariableLengthKind):
         categories: The fields that hold strings or integer codes.
         times: The fields that hold times, also as ISO 8601 strings or Unix times. Each becomes an age at `time`, or
             else at the latest event.
-        age: A numeric field with the time since the event, as `attach_events` adds. Events with a negative age are left
-            out with a warning.
+        age: A numeric field with the days since the first of `times`, as `attach_events` adds. Beside Unix times, it
+            has their unit. Events with a negative age are left out with a warning. In the other time fields, times that
+            had not yet come at that age become missing values.
         matches: Pairs of an event field and a feature column with the same meaning, such as a past and the current
             merchant. The network gets whether the two categories are equal, or the difference of the two numbers.
     """
@@ -156,8 +158,13 @@ class Events(VariableLengthKind):
         if self.time:
             ages = [np.where(days > 0, days, np.nan) for days in ages]
         if self.age:
-            ages.insert(0, read(self.age, read_numbers))
-            is_late |= ages[0] < 0
+            elapsed = read(self.age, read_numbers)
+            if len(ages) > 1:
+                # The age of the row's own time, on the scale of `ages`.
+                present = ages[0] - _count_days(elapsed, events.get(self.times[0]))
+                ages[1:] = [np.where(days > present + TIME_TOLERANCE, days, np.nan) for days in ages[1:]]
+            ages.insert(0, elapsed)
+            is_late |= elapsed < 0
         if is_late.any():
             notice = f"column {name!r} has events that are not known to precede the row's time. They are left out."
             problems.truncated[notice] += len(np.unique(row[is_late]))
@@ -233,7 +240,10 @@ def read_codes(name: str, values: pa.Array, missing: Markers, problems: InvalidR
 
 
 def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-    """Convert times to float64 days (M,) since 1970. Times without a zone count as UTC."""
+    """Convert times to float64 days (M,) since 1970, or NaN. Times without a zone count as UTC.
+
+    Numbers are Unix times, whose unit from seconds to nanoseconds follows from their size.
+    """
     if is_number(values.type) or pa.types.is_null(values.type):
         seconds = read_numbers(name, values, missing, problems)
         for _ in range(3):
@@ -242,6 +252,16 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
     kind = Time(zone="UTC")
     times = kind.read(kind.resolve_column(name, values.type), values, missing, problems)
     return np.where(times == NO_TIME, np.nan, times / DAY)
+
+
+def _count_days(ages: Array, times: pa.Array | None) -> Array:
+    """Convert the events' ages to days. Beside Unix times, they have the unit of those."""
+    if times is None or not is_number(times.type):
+        return ages
+    unread = InvalidRowCollector(len(times))
+    return read_days("", pc.add(times.cast(pa.float64(), safe=False), ages), (), unread) - read_days(
+        "", times, (), unread
+    )
 
 
 def _mixes_zones(*columns: pa.Array | None) -> bool:
