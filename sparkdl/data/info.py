@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
 
+AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
+
 TargetScale = tuple[tuple[float, ...], tuple[float, ...]]
 
 
@@ -87,6 +89,20 @@ class DataInfo:
     def classes(self) -> tuple[Label, ...]:
         """The class labels in index order. Empty unless each row belongs to one class."""
         return () if self.labels is None else self.labels.classes
+
+    @property
+    def default_positive(self) -> int:
+        """The index of the positive class, unless a threshold names one.
+
+        It is 1, except for two sorted names such as "fraud" and "normal", where the first is the rarer one.
+
+        :meta private:
+        """
+        if len(self.classes) != 2 or not self.class_counts:
+            return 1
+        first, second = self.classes
+        is_open = isinstance(second, str) and str(first) < second and second.lower() not in AFFIRMATIVE
+        return 0 if is_open and self.class_counts[0] < self.class_counts[1] else 1
 
     @property
     def train_rows(self) -> int:

@@ -43,7 +43,7 @@ class Comparison:
 
     Attributes:
         rows: Number of rows that all models were scored on.
-        metrics: Values by model and metric. "f1" scores the second of two classes, and is the macro average of more.
+        metrics: Values by model and metric. "f1" scores the positive class, or averages over three or more classes.
         differences: An entry for each model after the first and each metric. "difference" is the model's value minus
             the first model's, and "low" and "high" bound its 95 % interval. "finding" is "better" or "worse"
             ("different" for a metric without a direction), "within the noise" if the interval includes 0, or "too few

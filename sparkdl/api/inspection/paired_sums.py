@@ -105,6 +105,8 @@ class MultiModelEvaluator:
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
         shared_columns |= {"tags": targets.spec.tags, "label_classes": targets.spec.label_classes}
         specs = tuple(replace(m.scorer.data.evaluation_spec, **shared_columns) for m in models)
+        # All models score the same class, even if they disagree on which is the rarer one.
+        positive = next((m.data.default_positive for m in models if m.data.classes == targets.classes), 1)
         metric_sets = []
         for m in models:
             shape = m.scorer.bound_task.align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]
@@ -114,7 +116,8 @@ class MultiModelEvaluator:
                 index = targets.labels.encode(np.array([m.classes[threshold.positive]]))
                 threshold = replace(threshold, positive=int(index[0]))
             with reraise_as(ConfigError, origin, ValueError):
-                metric_sets.append(MetricSet(loss, metrics, shape, threshold=threshold).allow_unseen(targets.classes))
+                metric_set = MetricSet(loss, metrics, shape, threshold=threshold, positive=positive)
+            metric_sets.append(metric_set.allow_unseen(targets.classes))
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
         return cls(scorers, tuple(metric_sets), specs, task, targets)
 

@@ -9,7 +9,7 @@ import numpy as np
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import DECISION_METRICS, add_missing_metrics
-from sparkdl.api.inspection.thresholds import Evaluate, count_flagged, guess_positive
+from sparkdl.api.inspection.thresholds import Evaluate, count_flagged
 from sparkdl.train.metrics import AUC, ConfusionMatrix, Metric
 from sparkdl.train.metrics.histogram import ScoreHistogram, get_bin_edges
 
@@ -49,7 +49,7 @@ def _find_positive(scorer: Scorer) -> int | None:
         return None
     if scorer.data.threshold is not None:
         return scorer.data.threshold.positive
-    return guess_positive(scorer) if len(scorer.classes) == 2 else None
+    return scorer.data.default_positive if len(scorer.classes) == 2 else None
 
 
 def _select_scalars(results: dict[str, Any]) -> dict[str, float]:

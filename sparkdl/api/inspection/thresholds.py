@@ -20,7 +20,6 @@ from sparkdl.train.metrics.histogram import BINS, ScoreHistogram, get_bin_edges
 
 log = logging.getLogger(__name__)
 
-AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
 FEW_HITS = 10  # true positives, below which a precision is mostly luck
 ROUNDING = 1e-12  # of sums of weights, so that 9 rows of 10 reach a goal of 0.9
 
@@ -68,13 +67,6 @@ def _check_goal(name: str, value: Any) -> Any:
     return tuple(map(float, value))
 
 
-def guess_positive(scorer: Scorer) -> int:
-    """Guess the index of the positive class: 1, unless class 1 is the more frequent and has a name such as "ok"."""
-    second = scorer.classes[1]
-    counts = scorer.data.class_counts or (0, 0)
-    return 0 if isinstance(second, str) and second.lower() not in AFFIRMATIVE and counts[0] < counts[1] else 1
-
-
 def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
     classes = scorer.classes
     if label is not None:
@@ -82,7 +74,7 @@ def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
             known = ", ".join(map(repr, classes[:10])) or "it has none, so omit positive"
             raise ConfigError(f"positive must be one of the model's classes ({known}); got {label!r}.")
         return classes.index(label)
-    if classes and not (len(classes) == 2 and guess_positive(scorer) == 1):
+    if classes and not (len(classes) == 2 and scorer.data.default_positive == 1):
         raise ConfigError(
             f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
             f"it, as in positive={classes[0]!r}."

@@ -94,7 +94,9 @@ def _build_scorer(
 
     def measure(picks: Sequence[int]) -> float:
         members, *rest = model.out_shape
-        metrics = MetricSet(model.loss, loop.planned.metrics.metrics, (members * len(picks), *rest), rows=needed_rows)
+        planned = loop.planned.metrics
+        shape = (members * len(picks), *rest)
+        metrics = MetricSet(model.loss, planned.metrics, shape, rows=needed_rows, positive=planned.positive)
         sums = metrics.create_accumulator()
         for by_variant, (_, y, w) in zip(outputs, folds, strict=True):
             z = np.stack([by_variant[pick] for pick in picks], axis=1)

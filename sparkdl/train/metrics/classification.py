@@ -239,7 +239,7 @@ class Precision(PerClassMetric):
 
     Args:
         average: "macro" averages over the tags, or the classes that occur as a target or prediction. "micro" pools
-            their counts, and "binary" scores the second of two classes. "auto" is "binary" for two classes, "macro"
+            their counts, and "binary" scores the positive class of two. "auto" is "binary" for two classes, "macro"
             for more, and "micro" for tags.
     """
 
@@ -265,7 +265,7 @@ class MeanIoU(PerClassMetric):
 
     Args:
         average: "macro" averages over the classes that occur or are predicted, "micro" pools their counts, and "binary"
-            scores the second of two classes.
+            scores the positive class of two.
     """
 
     average: AverageKind = "macro"

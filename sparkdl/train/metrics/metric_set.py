@@ -194,6 +194,7 @@ class MetricSet:
             of the loss and of other values that need the probability of the true class.
         threshold: The decision threshold that turns probabilities into classes or tags, for metrics such as precision.
             It also says which of two classes is positive.
+        positive: The index of the positive one of two classes, if there is no threshold.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -206,6 +207,7 @@ class MetricSet:
     rows: int = field(default=0, kw_only=True)
     unseen: UnseenClasses | None = field(default=None, kw_only=True)
     threshold: DecisionThreshold | None = field(default=None, kw_only=True)
+    positive: int = field(default=1, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
@@ -373,12 +375,13 @@ class MetricSet:
 
     def _apply_threshold(self, metric: Metric, pred: Array, y: Array) -> tuple[Array, Array]:
         """Return a metric's predictions and targets. A label-based metric gets thresholded, one-hot predictions."""
-        if self.threshold is None or not (_takes_classes(metric) or getattr(metric, "takes_decisions", False)):
-            return pred, y
-        decisions = self.threshold.decide(pred)
-        if isinstance(metric, PerClassMetric) and self.threshold.positive == 0 and math.prod(pred.shape[1:]) <= 2:
-            return 1 - decisions, np.where(y <= 1, 1 - y, y)  # these metrics score the second of two classes
-        return decisions, y
+        if self.threshold is not None and (_takes_classes(metric) or getattr(metric, "takes_decisions", False)):
+            pred = self.threshold.decide(pred)
+        positive = self.positive if self.threshold is None else self.threshold.positive
+        scores_first = positive == 0 and math.prod(pred.shape[1:]) <= 2 and not has_choices(self.loss)
+        if scores_first and isinstance(metric, PerClassMetric):
+            return 1 - pred, np.where(y <= 1, 1 - y, y)  # these metrics score the second of two classes
+        return pred, y
 
     def _update_metric(
         self, metric: Metric, sums: Array, column: int | None, z: Array, pred: Array, y: Array, weights: Array

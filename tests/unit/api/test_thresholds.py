@@ -211,3 +211,16 @@ def test_adding_a_model_without_one_to_a_registry_warns(models, tmp_path, caplog
         with nights.registry.lock():
             run.promote_and_record(_publish(run, model, str(model.threshold)))
     assert "0.125" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("names", "positive"), [(("fraud", "ok"), "fraud"), (("spam", "ham"), "spam"), (("no", "yes"), "yes")], ids=str
+)
+def test_without_a_threshold_the_metrics_score_the_positive_class(names, positive):
+    train, test = (rows.assign(y=np.where(rows.y, *names)) for rows in (TRAIN, TEST))
+    model = sparkdl.fit(train, "mlp", sparkdl.DataSpec(("x",), "y"), valid=test, metrics=["recall"], **QUICK)
+    expected = pytest.approx(recall_score(test.y, model.predict_labels(test), pos_label=positive))
+    assert model.evaluate(test)["recall"] == expected
+    assert model.verdict.metrics["recall"] == expected
+    compared = sparkdl.compare({"a": model, "b": model}, test)
+    assert compared.metrics["b"]["recall"] == expected
