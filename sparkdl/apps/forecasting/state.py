@@ -24,6 +24,9 @@ MAX_STATIC_VALUES = 64
 MAX_FUTURE_VALUES = 12
 MAX_NEGATIVE_SHARE = 0.05  # of the values, such as returns, in data that otherwise cannot be negative
 MAX_INSTANTS = 400  # of a chunk, from which the time zone of local days is found
+MIN_ONES = 10  # with MIN_SHARE_OF_ONES, enough counts of 1 to expect counts of 0 too
+MIN_SHARE_OF_ONES = 0.05
+MIN_MISSING_SHARE = 0.05  # of the steps; fewer zeros hardly change a forecast
 MIN_WINDOW = 16
 MAX_WEEK = 336  # steps; up to this many, the window covers a week
 
@@ -62,6 +65,8 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     frequency, is_regular = grids.choose_frequency(distances, parts[0]["zone"], spec.frequency)
     if not is_regular:
         summarize(data, spec, partial(_reject_uneven_steps, spec, frequency, time_format))
+    if _may_lack_zeros(parts, values):
+        _reject_missing_steps(data, spec, frequency, time_format, values)
     season = spec.season or frequency.season
     if season is None:
         correlations = summarize(data, spec, partial(_correlate_chunk, spec, frequency, time_format))
@@ -121,12 +126,36 @@ def _summarize_chunk(
         "series": len(starts) - 1,
         "values": int((~np.isnan(values)).sum()),
         "negatives": int((values < 0).sum()),
+        "rows": len(values),
+        "counts": int(((values >= 1) & (values % 1 == 0)).sum()),
+        "ones": int((values == 1).sum()),
         "zone": times.zone,
         "distances": [[*key, n] for key, n in grids.count_distances(times, starts).items()],
         "times_of_day": times_of_day.tolist(),
         "instants": instants[-MAX_INSTANTS:].tolist() if len(times_of_day) <= 2 else [],
         "moments": moments,
     }
+
+
+def _may_lack_zeros(parts: list[dict[str, Any]], values: int) -> bool:
+    """Return whether the targets are counts that are often 1, but never 0 or null, as in a log of sales."""
+    rows, counts, ones = (sum(part[key] for part in parts) for key in ("rows", "counts", "ones"))
+    return bool(rows == counts and ones >= max(MIN_ONES, MIN_SHARE_OF_ONES * values))
+
+
+def _reject_missing_steps(data: Frame, spec: TimeSeries, frequency: Frequency, time_format: str, values: int) -> None:
+    """Raise ConfigError if many steps have no row, because those may be either zeros or gaps."""
+    steps = sum(summarize(data, spec, partial(_count_steps, spec, frequency, time_format)))
+    if (share := 1 - values / steps) >= MIN_MISSING_SHARE:
+        raise ConfigError(
+            f"column {spec.target!r} is often 1 and never 0, and {share:.0%} of the time steps have no row. If those "
+            f'are zeros, set aggregate="sum" and frequency="{str(frequency).partition("-")[0]}". If their values are '
+            'unknown, set aggregate="mean" instead.'
+        )
+
+
+def _count_steps(spec: TimeSeries, frequency: Frequency, time_format: str, rows: pa.Table, starts: Array) -> int:
+    return int(Panel(rows, starts, spec, frequency, time_format).ends.sum())
 
 
 def _correlate_chunk(spec: TimeSeries, frequency: Frequency, time_format: str, rows: pa.Table, starts: Array) -> Any:

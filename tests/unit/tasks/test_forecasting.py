@@ -390,3 +390,17 @@ def test_the_example_runs(capsys):
     results = runpy.run_path(str(ROOT / "examples" / "forecast.py"))["errors"].mean()
     assert results["prediction"] < 0.7 * results["seasonal_naive"]
     assert "best simple forecast" in capsys.readouterr().out
+
+
+def test_counts_without_their_zeros_are_refused():
+    sales = np.random.default_rng(0).poisson(0.8, 200)
+    rows = pa.table({"day": np.datetime64("2024-01-01") + np.arange(200), "sales": sales})
+    sold = rows.filter(sales > 0)
+    with pytest.raises(ConfigError, match='aggregate="sum" and frequency="1D"'):
+        Forecasting(TimeSeries(None, "day", "sales", 7)).fit_state(sold, None)
+    for aggregate in ("sum", "mean"):
+        spec = TimeSeries(None, "day", "sales", 7, frequency="D", aggregate=aggregate)
+        assert Forecasting(spec).fit_state(sold, None).state["season"] == 7
+    amounts = sold.set_column(1, "sales", pa.array(sales[sales > 0] + 20))
+    for table in (amounts, rows.filter(np.arange(200) % 9 > 0)):
+        assert Forecasting(TimeSeries(None, "day", "sales", 7)).fit_state(table, None).state["season"] == 7
