@@ -116,6 +116,9 @@ def test_sql_function_accepts_columns_or_a_struct(
 def test_sql_function_rejects_wrong_arguments(spark: SparkSession, model: TrainedModel, frame: DataFrame) -> None:
     with pytest.raises(DataError, match=r"takes 2 columns in this order: x, hours; got 3"):
         model.predict_udf()("x", "hours", "income")
+    for swapped in (("hours", "x"), (frame.hours, F.col("x"))):
+        with pytest.raises(DataError, match="x, hours; got hours, x"):
+            model.predict_udf()(*swapped)
     spark.udf.register("income", model.predict_udf("probability"))
     frame.coalesce(1).createOrReplaceTempView("people")  # each failed task costs a Python worker
     for call, message in (

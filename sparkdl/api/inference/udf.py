@@ -55,6 +55,7 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     def predict(*columns: Column | str) -> Any:
         if len(columns) != 1:  # a single argument may be a struct
             _check_argument_count(names, len(columns))
+            _check_argument_order(names, columns)
         return udf(*columns)
 
     return predict
@@ -79,4 +80,14 @@ def _check_argument_count(names: Sequence[str], count: int) -> None:
         raise DataError(
             f"The model takes {len(names)} columns in this order: {', '.join(names)}; got {count}. Pass all of them, "
             "or one struct that contains them by name, such as struct(*)."
+        )
+
+
+def _check_argument_order(names: Sequence[str], columns: Sequence[Column | str]) -> None:
+    """Raise DataError if the arguments are the model's own columns in another order."""
+    given = [str(column).removeprefix("Column<'").removesuffix("'>") for column in columns]
+    if given != list(names) and sorted(given) == sorted(names):
+        raise DataError(
+            f"The model takes its columns in this order: {', '.join(names)}; got {', '.join(given)}. Reorder them, or "
+            "pass one struct that contains them by name, such as struct(*)."
         )

@@ -53,7 +53,8 @@ def suggest_other_task(labels: Collection[Any]) -> str:
     is_many = len(labels) > MAX_IRREGULAR_CLASSES
     regression = 'For regression, set data.task = "regression"'
     if not all(isinstance(label, str) for label in labels):
-        return regression if is_many and not are_class_numbers(labels) else ""
+        has_fractions = len(labels) > 2 and any(isinstance(label, float) and label % 1 for label in labels)
+        return regression if has_fractions or (is_many and not are_class_numbers(labels)) else ""
     if is_many and (parts := split_numbers_and_words(labels)):
         if words := ", ".join(map(repr, parts[1][:MAX_NAMED])):
             return f'{regression}, and correct {words} or drop such rows with data.handle_invalid = "skip"'
