@@ -9,7 +9,7 @@ import re
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from operator import itemgetter
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, cast
 
 import numpy as np
 
@@ -20,9 +20,10 @@ from sparkdl.errors import InvalidValueError, require_package
 type Recording = bytes | BinaryIO | Mapping[str, Any]
 
 AUDIO_NAME = re.compile(r"(?is).*\.(wav|mp3|flac|og[ga]|opus|aiff?|au|caf|w64)")
-# The first bytes of WAV, FLAC, Ogg, MP3, AIFF, AU, CAF and Wave64 files.
+# The first bytes of WAV, FLAC, Ogg, MP3, AIFF, AU, CAF, Wave64 and NIST SPHERE files.
 AUDIO_SIGNATURE = re.compile(
     rb"(?s)(RIF[FX]|RF64).{4}WAVE|fLaC|OggS|ID3[\2-\4]|\xff[\xe2\xe3\xf2-\xf5\xfa-\xfd]|FORM.{4}AIF|\.snd|caff\0|riff\."
+    rb"|NIST_1A"
 )
 FORMATS = "WAV, FLAC, MP3 or Ogg"
 BLOCK_FRAMES = 1 << 16
@@ -34,6 +35,10 @@ CUT_PAGE = "lacks an end-of-stream bit.\nOgg: Junk after the last page"
 UNKNOWN_SIZE = 0x7FFF0000  # from which a declared size is the placeholder of a program that wrote to a pipe
 MP3_LENGTH_HEADER = re.compile(rb"\0{8}(Xing|Info)\0{3}")  # without which libsndfile only estimates the length
 HEADER_BYTES = 4096
+MP3_TRAILER = re.compile(rb"(?s)(APETAGEX.*?APETAGEX.{24})?(TAG.{125})?")  # the APE and ID3v1 tags
+OGG_HEADER_BYTES = 27  # the last of which counts the page's segments, whose sizes follow
+FULL_SCALES = (2**15, 2**23, 2**31)  # of integer samples
+MAX_FLOAT_PEAK = 16  # above which floats are integer samples that were cast
 
 
 def iter_samples(recording: Recording, rate: int) -> Iterator[Array]:
@@ -61,11 +66,24 @@ def iter_samples(recording: Recording, rate: int) -> Iterator[Array]:
 def measure_seconds(recording: Recording) -> float:
     """Return the duration that a recording's header gives, or 0 if it gives none or is damaged."""
     if isinstance(recording, Mapping):
-        return len(recording["array"]) / (recording["sampling_rate"] or math.inf)
+        return len(read_array(recording)) / (recording["sampling_rate"] or math.inf)
     soundfile, _ = _import_libraries()
     with suppress(soundfile.LibsndfileError), soundfile.SoundFile(_rewind(recording)) as sound:
         return float(sound.frames < UNKNOWN_SIZE and sound.frames / sound.samplerate)
     return 0.0
+
+
+def read_array(recording: Mapping[str, Any]) -> Array:
+    """Convert a struct's floats or integers, with the channels on either axis, to float32 (T, channels) in [-1, 1]."""
+    samples = np.asarray(recording["array"])
+    samples = np.stack(list(samples)) if samples.dtype == object and len(samples) else samples
+    frames = np.atleast_2d(samples).astype(np.float32)
+    frames = frames.T if samples.ndim == 1 or len(frames) < frames.shape[1] else frames
+    if samples.dtype == np.uint8:
+        return frames / 128 - 1
+    peak = np.abs(frames).max(initial=0)
+    is_scaled = samples.dtype.kind == "f" and not peak > MAX_FLOAT_PEAK
+    return frames if is_scaled else frames / next((scale for scale in FULL_SCALES if peak <= scale), peak)
 
 
 def _import_libraries() -> tuple[Any, Any]:
@@ -85,17 +103,51 @@ def _rewind(recording: bytes | BinaryIO) -> BinaryIO:
 def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
     """Yield blocks of one channel, each after its sampling rate."""
     if isinstance(recording, Mapping):
-        samples = np.asarray(recording["array"], np.float32)
+        samples = read_array(recording)
         for start in range(0, len(samples), BLOCK_FRAMES):
-            yield recording["sampling_rate"], samples[start : start + BLOCK_FRAMES].copy()
+            yield recording["sampling_rate"], _mix_channels(samples[start : start + BLOCK_FRAMES])
         return
     file = _rewind(recording)
-    while (yield from _iter_file_blocks(file)):
-        file = io.BytesIO(file.read())
+    # libsndfile stops at the end of the first of several joined files.
+    for start, end in itertools.pairwise([*_find_ogg_streams(file), file.seek(0, io.SEEK_END)]):
+        while (rest := (yield from _iter_file_blocks(cast(BinaryIO, _FilePart(file, start, end))))) is not None:
+            start += rest
 
 
-def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, bool]:
-    """Yield the blocks of a file. Return whether MP3 frames follow the length that libsndfile has read or estimated."""
+class _FilePart(io.RawIOBase):
+    """The bytes of an open file from `start` to `end`, as a file of their own."""
+
+    def __init__(self, file: BinaryIO, start: int, end: int) -> None:
+        self._file = file
+        self._start = start
+        self._end = end
+        file.seek(start)
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        origin = (self._start, self._file.tell(), self._end)[whence]
+        return self._file.seek(max(self._start, origin + offset)) - self._start
+
+    def readinto(self, buffer: Any) -> int:
+        content = self._file.read(max(0, min(len(buffer), self._end - self._file.tell())))
+        buffer[: len(content)] = content
+        return len(content)
+
+
+def _find_ogg_streams(file: BinaryIO) -> list[int]:
+    """Return the offsets at which the chained streams of an Ogg file start, or [0] for another format."""
+    starts = [0]
+    was_first = True
+    while len(header := file.read(OGG_HEADER_BYTES)) == OGG_HEADER_BYTES and header.startswith(b"OggS"):
+        is_first = bool(header[5] & 2)
+        if is_first and not was_first:  # consecutive first pages belong to simultaneous streams
+            starts.append(file.tell() - OGG_HEADER_BYTES)
+        was_first = is_first
+        file.seek(sum(file.read(header[-1])), io.SEEK_CUR)
+    return starts
+
+
+def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, int | None]:
+    """Yield the blocks of a file. Return the offset of any MP3 frames beyond its declared or estimated length."""
     with _import_libraries()[0].SoundFile(file) as sound:
         has_length = sound.format != "MP3" or MP3_LENGTH_HEADER.search(_peek(file, -HEADER_BYTES))
         sound.seekable = lambda: False  # soundfile would seek after each block, which disturbs MP3 and FLAC decoders
@@ -107,8 +159,10 @@ def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, bool
         is_short = actual + 1 < declared < UNKNOWN_SIZE or (has_length and frames < 0.99 * sound.frames < UNKNOWN_SIZE)
         if is_short or CUT_PAGE in sound.extra_info or (not frames and file.seek(0, io.SEEK_END) > HEADER_BYTES):
             raise InvalidValueError(f"the file is truncated after {frames / sound.samplerate:.1f} seconds")
+        file.seek(cast(re.Match[bytes], MP3_TRAILER.match(_peek(file, 0))).end(), io.SEEK_CUR)
         rest = _peek(file, 0)
-        return sound.format == "MP3" and len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest) is not None
+        has_more = sound.format == "MP3" and len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest)
+        return file.tell() if has_more else None
 
 
 def _mix_channels(block: Array) -> Array:

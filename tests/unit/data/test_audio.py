@@ -112,3 +112,24 @@ def test_memory_does_not_grow_with_the_length(tmp_path):
         tracemalloc.stop()
         assert frames == 600 * repeats
     assert peaks[1] < 1.2 * peaks[0]
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda x: (x * 2**15).astype(np.int16),
+        lambda x: (x * 2**31).astype(np.int32),
+        lambda x: (x * 2**7 + 128).astype(np.uint8),
+        lambda x: (x * 2**15).round(),
+        lambda x: pa.array([1.5 * x, 0.5 * x]),
+        lambda x: pa.array(np.column_stack([1.5 * x, 0.5 * x]).tolist()),
+    ],
+)
+def test_a_struct_may_hold_integers_or_channels(write):
+    np.testing.assert_allclose(decode({"array": write(NOISE), "sampling_rate": RATE}), NOISE, atol=0.01)
+
+
+@pytest.mark.parametrize(("file_format", "tag"), [("MP3", b"TAG" + bytes(125)), ("OGG", b"")], ids=["MP3", "OGG"])
+def test_joined_files_are_read_to_their_end(file_format, tag):
+    parts = [encode(NOISE[: seconds * RATE], file_format) + tag for seconds in (3, 6, 4)]
+    np.testing.assert_allclose(decode(b"".join(parts)), np.concatenate([*map(decode, parts)]), atol=1e-6)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.audio import AUDIO_SIGNATURE, FORMATS, Recording, measure_seconds
+from sparkdl._base.audio import AUDIO_SIGNATURE, FORMATS, Recording, measure_seconds, read_array
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import trim_and_mask_missing
@@ -167,4 +167,4 @@ def _compute_digest(recording: Any) -> bytes:
     if hasattr(recording, "seek"):
         recording.seek(0)
         return hashlib.file_digest(recording, "sha256").digest()
-    return hashlib.sha256(recording if isinstance(recording, bytes) else np.asarray(recording["array"])).digest()
+    return hashlib.sha256(recording if isinstance(recording, bytes) else read_array(recording).tobytes()).digest()
