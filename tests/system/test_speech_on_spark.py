@@ -70,3 +70,12 @@ def test_a_resumable_job_does_not_warn_of_its_own_tasks(spark, model, tmp_path, 
     predict.run(predict.parse_args([str(tmp_path / name) for name in ("model", "calls", "out.csv")]))
     assert len(pd.read_csv(tmp_path / "out.csv")) == 4
     assert "repartition" not in caplog.text
+
+
+def test_a_folder_of_classes_gives_only_its_recordings(spark, tmp_path):
+    files = [tmp_path / name / f"{i}.wav" for name in ("high", "low") for i in range(12)]
+    for file in files:
+        file.parent.mkdir(exist_ok=True)
+        file.write_bytes(encode(make_sound(0.1)))
+    (tmp_path / "high" / "1.wav.json").write_text("{}")
+    assert read_files(spark, tmp_path).count() == len(files)

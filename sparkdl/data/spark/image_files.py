@@ -187,7 +187,7 @@ def _join_labels(
         classes = F.from_json(F.lit(json.dumps(by_folder)), "map<string, string>")
         folder = F.regexp_replace(KEY, "[^/]+$", "")
         name = contents.FILE_NAMES[listing.contents].pattern
-        rows = rows.where(F.col("path").rlike(f"{name}$") & F.map_contains_key(classes, folder))
+        rows = rows.where(F.col("path").rlike(f"(?:{name})$") & F.map_contains_key(classes, folder))
         return rows.withColumn(VALUE, classes[folder])
     table = pa.table({KEY: list(labels), VALUE: pa.array(labels.values(), pa.string())})
     rows = rows.join(F.broadcast(create_dataframe(spark, table)), KEY)
