@@ -29,7 +29,7 @@ from sparkdl.fitting.guesses.targets import refuse_entity_tags
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import MULTILABEL
 
-TRANSCRIPT_NAME = re.compile(r"(?i)(.*_)?(transcript(ion)?|sentence|text)")
+TRANSCRIPT_NAME = re.compile(r"(?i)(.*_)?transcript(ion)?|sentence|text")  # "label_text" holds class names
 MIN_TRANSCRIPTS = 20  # fewer single words may be classes that happen not to repeat
 MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; the others are reported as invalid
 

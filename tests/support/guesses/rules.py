@@ -304,7 +304,10 @@ TASKS = {
             "distinct texts": inputs.transcribed("y", [f"line {i}" for i in range(24)]),
             "by name": inputs.transcribed("sentence", ["yes", "no"] * 12),
         },
-        leaves={"commands": inputs.transcribed("y", ["go to the left", "go to the right"] * 12)},
+        leaves={
+            "commands": inputs.transcribed("y", ["go to the left", "go to the right"] * 12),
+            "class names": inputs.transcribed("label_text", ["yes", "no"] * 12),
+        },
     ),
     "regression": Rule(
         r"^values",
