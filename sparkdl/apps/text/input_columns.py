@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -47,18 +47,18 @@ def _choose_features(model: TrainedModel, data: Any) -> tuple[str, ...]:
         is_list = isinstance(data, list | tuple) and len(data) > 0
         return PAIR if is_list and takes_pairs and is_pair(data[0]) else own
     present = rows.schema.names
-    has_windows = len(own) == 1 and encoder.modality in ("text", "chat") and {"chunk", "start", "end"} <= {*present}
-    # A column before "chunk" belongs to the whole document. A later one was made from the windows.
-    if has_windows and select_sources(present[: present.index("chunk")], own):
+    windows = _find_windows(present) if len(own) == 1 and encoder.modality in ("text", "chat") else None
+    # A column before the windows belongs to the whole document. A later one was made from them.
+    if windows and select_sources(present[: present.index(windows)], own):
         raise DataError(
-            f"The model reads either {own[0]!r} or the windows in 'chunk'; got both. Drop one, or name the input in "
-            "sparkdl.from_pretrained(name, features=...), or with --features."
+            f"The model reads either {own[0]!r} or the windows in {windows!r}; got both. Drop one, or name the input "
+            "in sparkdl.from_pretrained(name, features=...), or with --features."
         )
     for names in (PAIR if takes_pairs else own, own, own[:1] * (len(present) == 1)):
         if names and all(select_sources(present, [name]) for name in names):
             return names
-    if has_windows:
-        return ("chunk",)
+    if windows:
+        return (windows,)
     others = [name for name in present if name not in select_sources(present, info.spec.label_columns)]
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
     sample = open_source(rows).read_sample(others or present, SAMPLE_ROWS)
@@ -74,6 +74,12 @@ def _choose_features(model: TrainedModel, data: Any) -> tuple[str, ...]:
             "sparkdl.from_pretrained(name, features=...), or with --features."
         )
     return tuple(sorted((column.name for column in suitable), key=lambda name: not FIRST_TEXT.fullmatch(name)))
+
+
+def _find_windows(names: Sequence[str]) -> str | None:
+    """Return the column of windows that the latest `chunk` has added, with any prefix."""
+    prefixes = (name.removesuffix("chunk") for name in reversed(names) if name.endswith("chunk"))
+    return next((f"{prefix}chunk" for prefix in prefixes if {f"{prefix}start", f"{prefix}end"} <= {*names}), None)
 
 
 def _open_rows(data: Any, info: DataInfo) -> Any:

@@ -144,6 +144,9 @@ def test_names_that_are_taken_need_a_prefix(model):
         model.chunk(DOCUMENTS.assign(End=1), "body")
     rows = model.chunk(DOCUMENTS.assign(end=1), "body", prefix="w_")
     assert list(rows) == ["id", "end", "w_chunk", "w_start", "w_end"]
+    np.testing.assert_array_equal(model.predict(rows.assign(title="a b c")), model.predict(rows[["w_chunk"]]))
+    with pytest.raises(DataError, match="either 'text' or the windows in 'w_chunk'"):
+        model.predict(model.chunk(DOCUMENTS.assign(text="a"), "body", prefix="w_"))
 
 
 def test_bad_arguments_are_refused(model):
