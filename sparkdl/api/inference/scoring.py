@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 import os
@@ -257,15 +258,16 @@ class Scorer:
         answers.
         """
         names = self.data.scoring_spec.required_columns
-        counts = Counter[str]()
+        counts = Counter[bytes]()
         for batch in batches:
             if not self.samples_answers or COPY in batch.schema.names:
                 yield batch
                 continue
             copies = []
-            for row in map(repr, match_batch(batch, names).select(names).to_pylist()):
-                copies.append(counts[row])
-                counts[row] += 1
+            for row in match_batch(batch, names).select(names).to_pylist():
+                digest = hashlib.sha256(repr(row).encode()).digest()
+                copies.append(counts[digest])
+                counts[digest] += 1
             yield batch.append_column(COPY, pa.array(copies, pa.int64()))
 
     def predict_preprocessed(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
