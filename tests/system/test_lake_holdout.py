@@ -89,14 +89,15 @@ def test_a_key_with_few_values_still_holds_out_one_of_them(spark, tmp_path):
 
 
 @pytest.mark.long
-def test_a_row_of_daily_snapshots_is_held_out_in_all_of_them_or_in_none(spark, tmp_path):
+@pytest.mark.parametrize("change", [{}, {"features": ("x", "z")}, {"holdout_fraction": 0.6}], ids=str)
+def test_a_row_of_daily_snapshots_is_held_out_in_all_of_them_or_in_none(spark, tmp_path, change):
     rows = make_rows(0, 900).query("id % 3 > 0")
     lake = Lake(spark, tmp_path, {})
     manifest = None
     learned = set()
     for day in (1, 2, 3):  # the first run cannot know of the snapshots, and the last knows from the manifest
         lake.write(day, rows[: 450 + 50 * day])
-        manifest, train, held_out = lake.split(manifest)
+        manifest, train, held_out = lake.split(manifest, **(change if day == 3 else {}))
         learned |= {*train.id}
         assert (held_out.day == day).sum() > 15
         assert not {*held_out.id} & learned

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from pyspark.sql import Column, DataFrame, SparkSession
@@ -301,7 +302,11 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         if spec.key or not splits:
             return splits
         learned = {value for trained in manifest.earlier for value in trained.partition_values}
-        origin = next((split.origin for split in splits.values() if split.origin), "")
+        if linked := [split for split in splits.values() if split.origin]:
+            # New snapshots repeat learned rows, so they keep the learned rule whatever the configuration says now.
+            narrowest = min(linked, key=attrgetter("fraction"))
+            return {value: split if value in learned else narrowest for value, split in splits.items()}
+        origin = ""
         latest = sorted({*window.train, *window.replay}, key=manifest.to_sort_key)[-2:]
         if len(learned) < len(latest) == 2:
             features = [name for name in splits[latest[-1]].columns if name != PARTITION]
