@@ -15,6 +15,7 @@ from sparkdl._base.typing import Array
 from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
+from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.opening import open_source
@@ -103,13 +104,14 @@ def _fill_nulls(given: pa.Array, predicted: pa.ChunkedArray, name: str) -> pa.Ar
 def soften_labels(teacher: TrainedModel, scored: Frame, soft: float) -> Frame:
     """Mix the labels in a result of `add_predictions` with the teacher's predictions, which get the share `soft`.
 
-    A row with a class becomes a row for each likely class, with its share as `WEIGHT`. The weighted cross-entropy of
+    A row becomes a row for each likely class or set of tags, with its share as `WEIGHT`. The weighted cross-entropy of
     these rows is that of the soft target. A number becomes the weighted mean of label and prediction.
     """
     spec = teacher.data.spec
     names = [*replace(spec, valid_column=None, valid_time=None, valid_gap=None).required_columns, PREDICTION]
-    names += [PROBABILITY] * bool(teacher.classes)
-    soften = partial(_soften_batches, spec.label_columns, teacher.classes, spec.weight, soft)
+    classes = teacher.classes or (spec.tags if len(spec.tags) > 1 else ())
+    names += [PROBABILITY] * bool(classes)
+    soften = partial(_soften_batches, spec.label_columns, classes, spec.weight, soft)
     if not is_spark(scored):
         scored = scored.select(names)
         batches = scored.to_batches() or [pa.RecordBatch.from_pylist([], scored.schema)]
@@ -137,8 +139,10 @@ def _soften_batches(
             labels = batch[name].cast(predicted.type)
             if classes:  # which implies a single label column
                 probabilities = batch[PROBABILITY].flatten().to_numpy().reshape(len(batch), len(classes))
-                class_values = pa.array(classes, labels.type)
-                rows, labels, weights = _copy_rows_per_class(labels, class_values, probabilities, soft)
+                has_tags = is_list(labels.type)
+                class_values = pa.array(classes, labels.type.value_type if has_tags else labels.type)
+                copy_rows = _copy_rows_per_tag_set if has_tags else _copy_rows_per_class
+                rows, labels, weights = copy_rows(labels, class_values, probabilities, soft)
             elif pa.types.is_floating(predicted.type):
                 labels = pc.add(pc.multiply(predicted, soft), pc.multiply(labels, 1 - soft))
             targets[name] = labels
@@ -160,3 +164,19 @@ def _copy_rows_per_class(
     rows, indices = np.nonzero(is_kept)
     weights = shares[rows, indices] / (shares * is_kept).sum(axis=1)[rows]
     return rows, pc.if_else(given[rows] < 0, labels.take(rows), classes.take(indices)), weights
+
+
+def _copy_rows_per_tag_set(
+    labels: pa.Array, tags: pa.Array, probabilities: Array, soft: float
+) -> tuple[Array, pa.Array, Array]:
+    """Return the row, tags and weight of each copy. A row's k-th copy has its k likeliest tags."""
+    given = pc.index_in(labels.flatten(), tags).fill_null(-1).to_numpy()
+    shares = soft * probabilities.astype(np.float64)
+    shares[labels.value_parent_indices().to_numpy()[given >= 0], given[given >= 0]] += 1 - soft
+    order = np.argsort(-shares, axis=1, kind="stable")
+    levels = np.take_along_axis(shares, order, axis=1).clip(0, 1) / MIN_SHARE
+    weights = -MIN_SHARE * np.diff(levels.round(), prepend=round(1 / MIN_SHARE), append=0)
+    rows, counts = np.nonzero(weights)
+    chosen = order[rows][np.arange(len(tags)) < counts[:, None]]
+    sets = pa.ListArray.from_arrays(np.r_[0, counts.cumsum()], tags.take(chosen))
+    return rows, sets.cast(labels.type), weights[rows, counts]

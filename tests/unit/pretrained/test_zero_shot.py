@@ -112,3 +112,12 @@ def test_unsuitable_arguments_are_refused(nli):
     ]:
         with pytest.raises(ConfigError, match=problem):
             sparkdl.from_pretrained(name, **options)
+
+
+def test_a_student_learns_the_probabilities_of_tags(nli):
+    teacher = sparkdl.from_pretrained(nli, classes=CLASSES, multi_label=True)
+    rows = pd.DataFrame({"review": [f"my card {i}" for i in range(40)]})
+    student = tuning.distill(teacher, rows, "tabular", training={"epochs": 30}, **QUIET).model
+    expected = teacher.predict(rows)[:, [teacher.targets.index(tag) for tag in student.targets]]
+    assert sorted(student.targets) == sorted(CLASSES)
+    np.testing.assert_allclose(student.predict(rows).mean(axis=0), expected.mean(axis=0), atol=0.1)
