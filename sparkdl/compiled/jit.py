@@ -94,7 +94,7 @@ def _load_or_compile_with_lock(
 
 @contextmanager
 def _collect_garbage_rarely() -> Iterator[None]:
-    """Raise the garbage collector's threshold, because the compiler's many small objects cost a tenth of its time."""
+    """Collect garbage less often within the block. Collections otherwise take a tenth of numba's compile time."""
     usual = gc.get_threshold()[0]
     is_raised = 0 < usual < GC_THRESHOLD  # otherwise an enclosing block or another thread restores it
     if is_raised:

@@ -76,7 +76,10 @@ class Windows:
             chars = 2 * chars
 
     def _choose_size(self, ahead: str, tokens: Any, repeated: int, fitting: int, is_last: bool) -> int:
-        """Return the length of a window that exceeds the `repeated` characters, or 0 if no such window fits."""
+        """Return the next window's length in characters: at most `fitting`, and up to a break if possible.
+
+        Return 0 if no window that is longer than the overlap, `repeated`, fits the limit on tokens.
+        """
         if is_last and self._fits(ahead, tokens):
             return len(ahead)
         while fitting > repeated:

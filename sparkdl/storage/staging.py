@@ -75,7 +75,7 @@ def lock_path(files: Files, path: str) -> Lock:
 
 
 def get_draft_url(staging: Staging, path: str) -> str:
-    """Return the draft's path in the form of the output's `path`. Without `file:`, Spark might write it to HDFS."""
+    """Return the draft's path, with `file://` if the output `path` has it. Spark would otherwise default to HDFS."""
     return f"file://{staging.draft}" if path.startswith("file:") else staging.draft
 
 

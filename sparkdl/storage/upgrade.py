@@ -146,7 +146,7 @@ def convert_defaults_version(version: int | None) -> dict[str, Any]:
 
 
 def warn_of_obsolete_keys(spec: Any) -> None:
-    """Warn that an earlier `defaults_version` in a `DataSpec` no longer selects the hyperparameters."""
+    """Warn if a `DataSpec` has an earlier `defaults_version`, which selects only how rows are read and split."""
     if (version := spec.defaults_version) is not None and version < LAST_VERSION:
         question(
             log,

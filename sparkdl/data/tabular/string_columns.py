@@ -251,7 +251,7 @@ def choose_amounts(name: str, sample: pa.Array, missing: Sequence[str], findings
 
 
 def check_clocks(name: str, findings: Findings) -> None:
-    """Raise DataError if a column mixes "12:10" with "1:12:10", and the former may be hours or minutes."""
+    """Raise DataError if durations mix "12:10" with "1:12:10", and do not show whether the former is h:mm or mm:ss."""
     short, long = (_list_arguments(findings, key) for key in CLOCKS)
     most, longest = (max(map(int, fields), default=0) for fields in (short, long))
     # The two signs of minutes disagree, and the long values are not just the few hours of a race or a recording.

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class Parent(NamedTuple):
-    """The verdict, as a dict, and the `DataInfo` of the model that a fit fine-tunes or distills."""
+    """The model that a fit fine-tunes or distills, reduced to the records that show which rows it has seen."""
 
     verdict: Mapping[str, Any]
     data: DataInfo

@@ -48,7 +48,7 @@ def parse_masks(texts: Collection[str]) -> set[tuple[str, str]]:
 
 
 def collect_categories(registry: Registry, versions: Collection[str], column: str = "") -> set[str]:
-    """Collect the categories of one column or of all, from the readable vocabularies and statistics of versions."""
+    """Return the category values that the versions store for `column`, or for all columns. Skip unreadable files."""
     values = set[object]()
     for name in versions:
         folder = posixpath.join(registry.root, "versions", name)

@@ -297,9 +297,9 @@ def choose_metric(model: TrainedModel, config: PromotionRulesConfig, others: Seq
 
 
 def keep_average(config: Config, production: Version, model: TrainedModel) -> Config:
-    """Return `config` with an explicit average for "f1", "precision" or "recall", if the registry needs one.
+    """Return `config` with "f1", "precision" or "recall" averaged over all classes, if production was promoted so.
 
-    It does if its earlier versions were compared by the average over all classes, for which its limits were chosen.
+    The registry's limits were chosen for that average, and thus keep their meaning.
     """
     metric = config.evaluation.metric
     if not (production.about.get(AVERAGES) and isinstance(metric, PerClassMetric) and metric.average == "auto"):

@@ -23,7 +23,10 @@ def get_bin_edges() -> Array:
 
 @dataclass(frozen=True)
 class ScoreHistogram(Metric):
-    """Bins one class's probability. The result (3, BINS) has the negative weight, positive weight and positive rows."""
+    """A histogram of the predicted probability of the class `positive`.
+
+    The rows of the result (3, BINS) are the weight of the negatives, the weight of the positives, and their number.
+    """
 
     name = "score_histogram"
     target = "classes"
