@@ -37,8 +37,8 @@ def reject_image_paths(
             if name in closed and any(map(is_image_path, column.to_pylist())):
                 raise DataError(
                     f"Column {name!r} must hold the content of files; got a path or other text. Pass bytes, base64 "
-                    "to MLflow, or paths in a DataFrame to the model itself. To let requests open files, set the "
-                    f"environment variable {VARIABLE}=1, "
+                    "to MLflow, or a DataFrame of paths or a list of Path objects to the model itself. To let requests "
+                    f"open files, set the environment variable {VARIABLE}=1, "
                     'or load the MLflow model with model_config={"image_paths": True}.'
                 )
         yield batch

@@ -472,7 +472,7 @@ class Scorer:
             for part, ends_batch in self._divide_batch(batch):
                 packed, valid = features_to_array(part, packing, start + rows, reports_cuts=reports_cuts)
                 if is_finished(self.data):  # which has never learned what a missing input means
-                    skip_blank = skips_blank_texts(self.data)
+                    skip_blank = skips_blank_texts(self.data, self.model.net)
                     has_input = np.any([find_present_values(part[name], skip_blank) for name in spec.features], axis=0)
                     packed = packed[has_input[valid]]
                     valid = valid & has_input

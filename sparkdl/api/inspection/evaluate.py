@@ -86,15 +86,16 @@ def sum_over_data_shards(
     """
     examples = scorer.bound_task.make_examples(data, scorer.data.evaluation_spec)
     examples = scorer.bound_task.divide_examples(examples, scorer.data, scorer.model.out_shape)
-    return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, max_size, workers)
+    return _sum_over_examples(scorer, _drop_null_rows(examples, scorer), reducer, max_size, workers)
 
 
-def drop_null_rows(rows: Any, info: DataInfo) -> Any:
+def _drop_null_rows(rows: Any, scorer: Scorer) -> Any:
     """Drop the rows whose inputs are all null, for which a text model from `from_pretrained` predicts nothing."""
+    info = scorer.data
     if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):
         return rows
     source = open_source(rows).select(info.evaluation_spec, info)
-    return source.drop_null_rows(info.spec.features, skips_blank_texts(info))
+    return source.drop_null_rows(info.spec.features, skips_blank_texts(info, scorer.model.net))
 
 
 def _sum_over_examples(

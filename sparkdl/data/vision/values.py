@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, BinaryIO
+from urllib.parse import unquote
 
 import pyarrow as pa
 from pyarrow import fs
@@ -76,12 +77,8 @@ def open_named_file(path: str, signature: re.Pattern[bytes], refusal: str) -> It
     """Open a file that begins with `signature`, or raise ValueError. Other content must not reach a message."""
     if re.match(r"(?i)https?:", path):
         raise InvalidValueError("web addresses are not fetched. Download the files first")
-    folder, slash, name = path.rpartition("/")
     try:
-        filesystem, root = _open_store(folder) if "://" in folder else arrow_filesystem(folder + slash or ".")
-        location = f"{root.rstrip('/')}/{name}"
-        if not filesystem.get_file_info(location).is_file:
-            raise InvalidValueError("no such file. Check the path, and that every worker can read it")
+        filesystem, location = _locate_file(path)
         with io.BufferedReader(filesystem.open_input_file(location), BUFFER_BYTES) as file:
             if not signature.match(file.read(16)):
                 raise InvalidValueError(refusal)
@@ -91,6 +88,17 @@ def open_named_file(path: str, signature: re.Pattern[bytes], refusal: str) -> It
         raise
     except (OSError, pa.ArrowException, SparkdlError) as e:
         raise InvalidValueError(str(redact(str(e)))) from e
+
+
+def _locate_file(path: str) -> tuple[fs.FileSystem, str]:
+    """Find a file. Its URL may be literal, as from Spark's `binaryFile`, or percent-encoded, as from `_metadata`."""
+    for spelled in dict.fromkeys([path, unquote(path)] if ":/" in path else [path]):
+        folder, slash, name = spelled.rpartition("/")
+        filesystem, root = _open_store(folder) if "://" in folder else arrow_filesystem(folder + slash or ".")
+        location = f"{root.rstrip('/')}/{name}"
+        if filesystem.get_file_info(location).is_file:
+            return filesystem, location
+    raise InvalidValueError("no such file. Check the path, and that every worker can read it")
 
 
 @lru_cache(maxsize=64)

@@ -133,3 +133,8 @@ def test_a_struct_may_hold_integers_or_channels(write):
 def test_joined_files_are_read_to_their_end(file_format, tag):
     parts = [encode(NOISE[: seconds * RATE], file_format) + tag for seconds in (3, 6, 4)]
     np.testing.assert_allclose(decode(b"".join(parts)), np.concatenate([*map(decode, parts)]), atol=1e-6)
+
+
+def test_a_url_may_be_literal_or_percent_encoded(tmp_path):
+    (path := tmp_path / "call #1 50%25 é.wav").write_bytes(encode(NOISE))
+    assert measure_recordings(pa.array([f"file:{path}", path.as_uri()])).tolist() == [6, 6]

@@ -66,8 +66,9 @@ def test_an_embedding_model_ranks_the_classes_by_cosine():
     np.testing.assert_array_equal(model.predict(TEXTS).argsort(), cosines.argsort())
 
 
-def test_an_embedding_model_predicts_null_for_a_blank_text():
-    model = sparkdl.from_pretrained(BERT, classes=CLASSES)
+@pytest.mark.parametrize("kind", ["nli", "embeddings"])
+def test_a_blank_text_gets_no_class(kind, nli):
+    model = sparkdl.from_pretrained(nli if kind == "nli" else BERT, classes=CLASSES)
     assert model.predict_labels([*BLANKS, *TEXTS]).tolist() == [None] * len(BLANKS) + [*model.predict_labels(TEXTS)]
     assert np.isnan(model.predict(BLANKS)).all()
     rows = pd.concat([ROWS, pd.DataFrame({"review": BLANKS, "label": "fee"})])
