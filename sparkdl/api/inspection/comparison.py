@@ -186,8 +186,8 @@ def _read_examples(models: Sequence[TrainedModel], data: Any) -> Any:
     """Return the test examples with the input columns of all models, as a Spark DataFrame or an Arrow table."""
     first = models[0]
     examples = first.bound_task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
-    infos = [model.data for model in models]
-    return functools.reduce(drop_null_rows, infos, open_source(examples).read_for(infos))
+    rows = open_source(examples).read_for([model.data for model in models])
+    return functools.reduce(drop_null_rows, (model.scorer for model in models), rows)
 
 
 def _compute_metrics(metric_set: MetricSet, sums: Array) -> dict[str, float]:

@@ -86,10 +86,10 @@ def sum_over_data_shards(
     """
     examples = scorer.bound_task.make_examples(data, scorer.data.evaluation_spec)
     examples = scorer.bound_task.divide_examples(examples, scorer.data, scorer.model.out_shape)
-    return _sum_over_examples(scorer, _drop_null_rows(examples, scorer), reducer, max_size, workers)
+    return _sum_over_examples(scorer, drop_null_rows(examples, scorer), reducer, max_size, workers)
 
 
-def _drop_null_rows(rows: Any, scorer: Scorer) -> Any:
+def drop_null_rows(rows: Any, scorer: Scorer) -> Any:
     """Drop the rows whose inputs are all null, for which a text model from `from_pretrained` predicts nothing."""
     info = scorer.data
     if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):

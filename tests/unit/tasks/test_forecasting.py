@@ -118,7 +118,7 @@ def test_short_noise_has_no_season():
 @pytest.mark.parametrize(("frequency", "pattern"), [("MS", "%Y%m"), ("D", "%Y%m%d"), ("W-MON", "%G%V")])
 def test_dates_written_as_integers_are_continued(frequency, pattern):
     times = pd.date_range(end="2021-01-25", periods=67, freq=frequency).strftime(pattern).astype(int)
-    rows = pd.DataFrame({"id": 1, "t": times[:-7], "y": 1.0})
+    rows = pd.DataFrame({"id": 1, "t": times[:-7], "y": 1.5})
     assert forecast_untrained(rows)[1].t.tolist() == times[-7:].tolist()
     assert prepare(rows, replace(SPEC, frequency="1"))[0].state["frequency"]["unit"] == "integer"
 
