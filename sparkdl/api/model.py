@@ -424,7 +424,8 @@ class TrainedModel:
         kind = f"{type(df).__module__.partition('.')[0]}.{type(df).__name__}"
         df = convert_frame(df, self.data.spec)
         if not is_spark_frame(df):
-            raise DataError(f"transform takes a Spark DataFrame or an RDD; got a {kind}. Call predict for local rows.")
+            advice = "Call predict or predict_labels for local rows"
+            raise DataError(f"transform takes a Spark DataFrame or an RDD; got a {kind}. {advice}.")
         from sparkdl.api.inference.spark import transform
 
         outputs = OutputColumns(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
