@@ -28,6 +28,9 @@ from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 
 log = logging.getLogger(__name__)
 
+# Spark's error classes for a column whose type differs between files, and in Spark 4.1 for one whose letter case does.
+MERGE_ERRORS = ("CANNOT_MERGE_SCHEMAS", "COLUMN_ALREADY_EXISTS")
+
 Inference = Callable[[Sequence[str]], StructType]  # infers the merged schema of a list of files
 
 
@@ -104,7 +107,7 @@ def read_merged(
 
 def is_merge_error(error: BaseException) -> bool:
     """Return whether Spark failed because it cannot merge the schemas of several files."""
-    return "CANNOT_MERGE_SCHEMAS" in str(error)
+    return any(name in str(error) for name in MERGE_ERRORS)
 
 
 def group_by_schema(files: Sequence[str], infer: Inference) -> list[SchemaGroup]:
