@@ -50,7 +50,7 @@ def run(name: str, *arguments: str | Path) -> None:
     inherited = {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "PYSPARK", "SPARK"))}
     environment = inherited | {
         "DIST_EXTRA_CONFIG": str(ROOT / "scripts/wheels.cfg"),
-        "PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}",
+        "PATH": os.pathsep.join([str(python.parent), str(FOLDER / CORE / "bin"), os.environ["PATH"]]),
         "PYSPARK_PYTHON": str(python),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "SPARK_SUBMIT_OPTS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",

@@ -81,7 +81,7 @@ def serve_http(respond: Callable[[BaseHTTPRequestHandler], tuple[int, bytes]]) -
             self.end_headers()
             self.wfile.write(b"" if self.command == "HEAD" else body)
 
-        do_HEAD = do_PUT = do_GET
+        do_HEAD = do_POST = do_PUT = do_GET
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -255,8 +255,12 @@ def check_cloud() -> None:
     objects = {}
 
     def respond(request: BaseHTTPRequestHandler) -> tuple[int, bytes]:
+        body = request.rfile.read(int(request.headers["Content-Length"] or 0))
+        if request.command == "POST":  # which deletes an object
+            key = body.partition(b"<Key>")[2].partition(b"</Key>")[0]
+            del objects[f"/bucket/{key.decode()}"]
+            return 200, b"<DeleteResult><Deleted><Key>%s</Key></Deleted></DeleteResult>" % key
         if request.command == "PUT":
-            body = request.rfile.read(int(request.headers["Content-Length"]))
             if request.headers["If-None-Match"] and request.path in objects:
                 return 412, b""
             objects[request.path] = body
