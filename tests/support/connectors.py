@@ -15,6 +15,7 @@ import pyspark
 
 from sparkdl import nn
 from sparkdl.__main__ import main
+from sparkdl.lake import Registry
 from tests.support.commands import require_success
 from tests.support.spark_processes import PLAIN_JVM, PRELOADED_WORKERS, ROOT, environment
 
@@ -103,6 +104,8 @@ class Workspace:
             CONFIG.format(data="") + LAKE + '[registry]\npath = "registry"\nname = "m"'
         )
         require_success("retrain", folder / "retrain.toml", "--as-of", 3, *ALLOW_CODE)
+        # The network has not learned these labels, so the run did not promote it.
+        Registry.at(str(folder / "registry"), "m").force_promotion(1, "for scoring")
         return cls(folder)
 
     @property
