@@ -215,9 +215,10 @@ def _create_bucket_client(
 
 
 def _build_connection_error(root: str, error: Exception) -> ConfigError:
+    reason = str(error).partition("\ndlopen")[0]  # PyArrow lists every path at which it has sought a library
     return ConfigError(
         redact_text(
-            f"{root} cannot be reached from this process: {error}. Check the URL and credentials, or use a local path. "
-            "Schemes other than s3, gs, abfss and hdfs need a classic Spark session."
+            f"{root} cannot be reached from this process: {reason}. Check the URL and credentials, or use a local "
+            "path. Schemes other than s3, gs, abfss and hdfs need a classic Spark session."
         )
     )
