@@ -53,6 +53,7 @@ def cluster(shared: Path, from_wheel: Path, tmp_path_factory: pytest.TempPathFac
     if os.geteuid() or not shutil.which("ip"):
         pytest.skip("network namespaces require root and iproute2")
     env = clean_environment() | {"SPARK_CONF_DIR": str(shared), "PYSPARK_PYTHON": str(from_wheel.with_name("python"))}
+    env["SPARKDL_COMPILED"] = "1"  # jobs as small as these would use NumPy
     with (
         isolated_hosts(tmp_path_factory.mktemp("hosts"), ["head", "node1", "node2"], env) as (head, *nodes),
         StandaloneCluster(head, nodes) as running,

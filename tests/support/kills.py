@@ -7,6 +7,7 @@ import functools
 import io
 import itertools
 import os
+import re
 import secrets
 import signal
 import subprocess
@@ -34,6 +35,9 @@ from tests.support.spark_processes import environment
 
 TIMEOUT_S = 300
 NOT_REACHED = 77
+# An erasure has a hundred moments in its private drafts, each of which costs two fits. `train` covers their kinds.
+REGISTRY_DRAFT = re.compile(r"/registry/.*(/work/|\.staging-)")
+DRAFT_STRIDE = 11
 TRAINING = """
 [model]
 layers = [{ kind = "dense", units = 1 }]
@@ -104,6 +108,7 @@ class Store:
     def _send_signal_at(self, number, moment):
         """Make this process signal itself before its n-th rename or deletion. Return the list that counts them."""
         calls = []
+        drafts = itertools.count()
 
         def count():
             if threading.current_thread() is threading.main_thread():
@@ -116,7 +121,7 @@ class Store:
                 path = os.fsdecode(arguments[0])
                 if event != "os.rename" and arguments[1] not in (None, -1):  # rmtree passes relative names
                     path = os.readlink(f"/proc/self/fd/{arguments[1]}")
-                if path.startswith(self.url):
+                if path.startswith(self.url) and not (REGISTRY_DRAFT.search(path) and next(drafts) % DRAFT_STRIDE):
                     count()
 
         def watch_method(method):
@@ -268,7 +273,8 @@ def stop_and_repeat(command, store, folder, number, has_new_input):
 
 def _prepare(command, store, folder):
     data = '[data]\nfeatures = ["x"]\nlabel = "y"\ntask = "regression"\nkey = ["id"]\n'
-    (folder / "train.toml").write_text(data + TRAINING + 'backend = "threads"\n')
+    backend = "" if store.url.startswith("hdfs:") else 'backend = "threads"\n'  # PyArrow would need libhdfs
+    (folder / "train.toml").write_text(data + TRAINING + backend)
     (folder / "tune.toml").write_text(
         f'{data}valid_fraction = 0.3\ntrain = "{store.url}/in"\n{TRAINING}'
         f'backend = "threads"\n[output]\nmodel = "{store.url}/model"\n'
