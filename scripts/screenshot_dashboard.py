@@ -17,7 +17,11 @@ OFFLINE = ("--disable-background-networking", "--disable-component-update", "--d
 
 def train(model: Path) -> None:
     """Train the README's job, with one more metric so that the charts fill two rows."""
-    command = [sys.executable, "-m", "sparkdl", "train", "conf/digits-allreduce.toml", "--master", "local[2]"]
+    lines = (ROOT / "conf/digits-allreduce.toml").read_text().replace('"../', f'"{ROOT}/').splitlines()
+    config = model.with_name("job.toml")
+    # The results on test rows would come before the charts.
+    config.write_text("\n".join(line for line in lines if not line.startswith("test =")))
+    command = [sys.executable, "-m", "sparkdl", "train", str(config), "--master", "local[2]"]
     command += ["--set", 'training.metrics=["accuracy", "f1"]', "--output", str(model)]
     subprocess.run(command, cwd=ROOT, check=True)
 
