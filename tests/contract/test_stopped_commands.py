@@ -27,6 +27,7 @@ def name_stop(value):
     return value if isinstance(value, str) else f"{value[0].name}-{'new' if value[1] else 'same'}_input"
 
 
+@pytest.mark.timeout(2400)  # an erasure runs over a hundred times
 @pytest.mark.parametrize(("name", "stop"), LOCAL, ids=name_stop)
 def test_local_folder(name, stop, tmp_path, request, monkeypatch):
     if COMMANDS[name].needs_spark:
