@@ -20,7 +20,7 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.small_network import SmallNetwork
-from sparkdl.data import DataInfo, Number, Tensor, Words
+from sparkdl.data import DataInfo, Number, Tensor, Text, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.io.normalize import find_present_values
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
@@ -33,7 +33,7 @@ from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
-from sparkdl.data.text.encoders import is_finished, skips_blank_texts
+from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError, InvalidRowError
 from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions, has_choices
@@ -245,6 +245,15 @@ class Scorer:
         if self.samples_answers and not isinstance(rows, np.ndarray):
             return self.predict_labels(rows)
         return self.apply_to_preprocessed_rows(self.predict_preprocessed, rows)
+
+    @property
+    def skips_blank_texts(self) -> bool:
+        """Whether the model is a zero-shot classifier, for which a blank text has no class."""
+        from sparkdl.nn.layers.text_readers import HypothesisScorer
+
+        kinds = self.data.spec.columns.values()
+        embeds = bool(self.data.classes) and all(type(kind) is Text and not kind.head for kind in kinds)
+        return is_finished(self.data) and (embeds or isinstance(self.model.net, HypothesisScorer))
 
     @property
     def samples_answers(self) -> bool:
@@ -472,7 +481,7 @@ class Scorer:
             for part, ends_batch in self._divide_batch(batch):
                 packed, valid = features_to_array(part, packing, start + rows, reports_cuts=reports_cuts)
                 if is_finished(self.data):  # which has never learned what a missing input means
-                    skip_blank = skips_blank_texts(self.data, self.model.net)
+                    skip_blank = self.skips_blank_texts
                     has_input = np.any([find_present_values(part[name], skip_blank) for name in spec.features], axis=0)
                     packed = packed[has_input[valid]]
                     valid = valid & has_input

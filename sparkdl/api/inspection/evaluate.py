@@ -22,7 +22,7 @@ from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.text.encoders import is_finished, skips_blank_texts
+from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError, InvalidRowError
 from sparkdl.nn.table_scoring import MAX_ROWS, TableScorer
 from sparkdl.strategies.copies import has_clusters
@@ -95,7 +95,7 @@ def drop_null_rows(rows: Any, scorer: Scorer) -> Any:
     if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):
         return rows
     source = open_source(rows).select(info.evaluation_spec, info)
-    return source.drop_null_rows(info.spec.features, skips_blank_texts(info, scorer.model.net))
+    return source.drop_null_rows(info.spec.features, scorer.skips_blank_texts)
 
 
 def _sum_over_examples(

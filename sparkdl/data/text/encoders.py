@@ -31,7 +31,6 @@ from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from sparkdl.nn import Layer
     from sparkdl.pretrained import Encoder
     from sparkdl.pretrained.images import ImageProcessor
 
@@ -57,14 +56,6 @@ def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
 def is_finished(info: DataInfo) -> bool:
     """Return whether `info` describes a pretrained model that sparkdl has not trained or fine-tuned."""
     return not info.train_counts and bool(list_pretrained_features(info))
-
-
-def skips_blank_texts(info: DataInfo, net: Layer) -> bool:
-    """Return whether a model is a zero-shot classifier, for which a blank text has no class."""
-    from sparkdl.nn.layers.text_readers import HypothesisScorer
-
-    embeds = bool(info.classes) and all(type(kind) is Text and not kind.head for kind in info.spec.columns.values())
-    return is_finished(info) and (embeds or isinstance(net, HypothesisScorer))
 
 
 def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
