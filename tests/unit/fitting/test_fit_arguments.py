@@ -188,6 +188,10 @@ class TestPython:
         with pytest.raises(DataError, match=r"column 'v' has \d+ different values, with fractions"):
             fit(table(300), spec=spec)
         assert fit(table(300), spec=replace(spec, target="values")).classes == ()
+        stars = pa.table({"x": np.arange(300.0), "v": np.arange(300) % 10 / 2})
+        with pytest.raises(DataError, match='task = "regression"'):
+            fit(stars, spec=spec)
+        assert len(fit(stars, spec=DataSpec(("x",), "v", task="classification")).classes) == 10
         numbered = pa.table({"x": np.arange(300.0), "y": np.arange(300) % 150})
         assert len(fit(numbered, spec=DataSpec(("x",), "y")).classes) == 150
 
