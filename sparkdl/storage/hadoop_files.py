@@ -72,6 +72,8 @@ class HadoopFiles:
         self._may_use_disk = not read_security(spark).encrypts_disks
         self._jvm: Any = spark._jvm
         self._conf: Any = spark._jsparkSession.sessionState().newHadoopConf()
+        # py4j searches the whole class path for each part of a dotted name, which costs more than most file operations.
+        self._path_class: Any = getattr(self._jvm, "org.apache.hadoop.fs.Path")
 
     def scheme(self, path: str) -> str:
         """Return the scheme of the file system that holds `path`, such as "hdfs"."""
@@ -294,7 +296,7 @@ class HadoopFiles:
 
     def to_hadoop_path(self, path: str) -> Any:
         # Hadoop rejects "s3a://bucket" without a trailing slash as a relative path.
-        return self._jvm.org.apache.hadoop.fs.Path(re.sub(r"^(\w+://[^/]+)$", r"\1/", self.resolve_scheme(path)))
+        return self._path_class(re.sub(r"^(\w+://[^/]+)$", r"\1/", self.resolve_scheme(path)))
 
     def get_filesystem(self, path: str) -> Any:
         """Return the Java FileSystem for a path. For local paths use the raw one, which writes no .crc files."""
