@@ -84,4 +84,4 @@ export SPARKDL_OUTER_NETWORK=/proc/1/fd/9
 
 # The files run side by side, because each spends much of its time waiting for servers.
 exec unshare --net --uts --pid --fork --kill-child --mount-proc bash -ec 'ip link set lo up; hostname localhost; "$@"; exit' - \
-  .venv/bin/python -m pytest -n 3 --dist loadfile -o testpaths=tests/platforms "$@"
+  .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder -o testpaths=tests/platforms "$@"

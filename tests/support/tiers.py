@@ -2,7 +2,7 @@
 
 A test is long if it is marked `long`, or if it uses Spark and is not marked `smoke`. Of the cases of a test that is
 marked `quick_sample`, a third is drawn for the quick tier, and the others are long. A long test is marked
-`nightly` if .ci/nightly lists it.
+`nightly` if .ci/nightly lists it. The slowest files start first, so that no process finishes long after the others.
 """
 
 import functools
@@ -16,6 +16,10 @@ from tests.support.draws import draw_cases
 
 QUICK_ONLY = "not long"
 LONG_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.long", re.MULTILINE)
+# test_stores.py must also be the first file of its processes, to set their class path.
+FIRST_FILES = ("test_yarn.py", "test_stores.py", "test_stopped_commands.py")
+# Each of these tests takes minutes and shares nothing expensive, so the processes divide them one by one.
+DIVIDED_TESTS = "test_stopped_command"
 
 
 def pytest_configure(config):
@@ -42,6 +46,7 @@ def pytest_collection_modifyitems(config, items):
     for test, cases in sampled.items():
         for item in {*cases} - {*draw_cases(cases, math.ceil(len(cases) / 3), salt=test)}:
             item.add_marker(pytest.mark.long)
+    items.sort(key=lambda item: FIRST_FILES.index(name) if (name := item.path.name) in FIRST_FILES else math.inf)
     listed = read_nightly_list(config.rootpath)
     if "not nightly" in config.option.markexpr:
         require_kept_cases(listed, {item.nodeid for item in items})
@@ -86,14 +91,16 @@ def pytest_runtest_teardown(item, nextitem):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
-    """Send all files with `smoke` tests to one process in a quick run, so that Spark starts only once."""
-    if config.option.markexpr != QUICK_ONLY or config.option.dist != "loadfile":
+    """Group the tests by file, except the divided ones. A quick run starts Spark once, for all `smoke` tests."""
+    if config.option.dist != "loadfile":
         return None
     from xdist.scheduler import LoadFileScheduling
 
-    class SparkInOneProcess(LoadFileScheduling):
+    class Scheduling(LoadFileScheduling):
         def _split_scope(self, nodeid):
             file = super()._split_scope(nodeid)
-            return "spark" if has_smoke_tests(config.rootpath / file) else file
+            if config.option.markexpr == QUICK_ONLY and has_smoke_tests(config.rootpath / file):
+                return "spark"
+            return nodeid if DIVIDED_TESTS in nodeid else file
 
-    return SparkInOneProcess(config, log)
+    return Scheduling(config, log)
