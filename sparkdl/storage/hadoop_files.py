@@ -185,6 +185,7 @@ class HadoopFiles:
                 return copy.read_bytes()
 
     def size(self, path: str) -> int:
+        self._require_existing(path)
         with _translate_java_errors(path):
             status = self.get_filesystem(path).getFileStatus(self.to_hadoop_path(path))
         if not status.isFile():
@@ -243,6 +244,7 @@ class HadoopFiles:
             return bool(self.get_filesystem(path).exists(self.to_hadoop_path(path)))
 
     def listdir(self, path: str) -> list[str]:
+        self._require_existing(path)
         with _translate_java_errors(path):
             entries = self.get_filesystem(path).listStatus(self.to_hadoop_path(path))
             return sorted(entry.getPath().getName() for entry in entries)
@@ -261,6 +263,14 @@ class HadoopFiles:
             raise files.PathExistsError(f"Cannot rename {source}: {target} exists.")
         with _translate_java_errors(source):
             self._rename(self.get_filesystem(source), source, target)
+
+    def _require_existing(self, path: str) -> None:
+        """Raise PathNotFoundError without a Java exception, which PySpark takes dozens of class lookups to classify.
+
+        An object store is not asked, because it bills each request and may permit listings only.
+        """
+        if self.scheme(path) not in OBJECT_SCHEMES and not self.exists(path):
+            raise files.PathNotFoundError(errno.ENOENT, "No such file or folder", redact_text(path))
 
     def _open_for_exclusive_creation(self, path: str) -> AbstractContextManager[Any]:
         """Return a Java FileSystem on which only one of two concurrent creations of a file succeeds.
