@@ -1,4 +1,4 @@
-"""The functions of applications that a trained model calls. They are imported on first use."""
+"""Lazy registries of the functions in `sparkdl.apps` and `sparkdl.ml` that the API imports on first use."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ def list_cached_kernels() -> list[Path]:
 
 
 def read_trusted_file(path: Path) -> bytes:
-    """Return the content of a cache file, or nothing if it is missing or not trusted."""
+    """Return the content of a cache file, or empty bytes if it is missing or not trusted."""
     with suppress(OSError), os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
         if _has_trusted_permissions(os.fstat(file.fileno())):
             return file.read()
@@ -103,7 +103,10 @@ def read_trusted_file(path: Path) -> bytes:
 
 
 def receive_kernels(load: Callable[[], Mapping[str, Any]]) -> None:
-    """Use the kernel files that `load` returns, as buffers keyed by "folder/name", if the local cache lacks them."""
+    """Register `load` as the source of the kernel files that the local cache lacks.
+
+    `load` returns the files as buffers keyed by "folder/name".
+    """
     global _load_received
     _load_received = load
 

@@ -107,7 +107,7 @@ def use_numpy_if(is_small: bool) -> AbstractContextManager[None]:
 
 
 def is_left_to_size() -> bool:
-    """Return whether job size decides on compiled kernels, because the user has turned them neither on nor off."""
+    """Return whether a job's size decides if it uses compiled kernels, as they are forced neither on nor off."""
     return are_kernels_requested() and not _override and os.environ.get("SPARKDL_COMPILED") != "1"
 
 

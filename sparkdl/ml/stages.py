@@ -149,7 +149,7 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
         return self._set(attributionTarget=value)
 
     def evaluate(self, dataset: DataFrame) -> dict[str, Any]:
-        """Compute the loss and metrics. They follow the trained model's threshold, but ignore `thresholds`.
+        """Compute the loss and metrics. They apply the trained model's `threshold`, but not the param `thresholds`.
 
         Args:
             dataset: DataFrame with the feature and label columns, and the weight column if training used one.

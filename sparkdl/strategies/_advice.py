@@ -111,7 +111,7 @@ def suggest_longer_period(fit_spec: FitSpec, period: int, bits: int, max_period:
 
 
 def advise_on_local_steps(fit_spec: FitSpec, record: Mapping[str, Any], traffic: float) -> None:
-    """Say if model averaging or gossip cannot help, and name the strategy that would.
+    """Log advice if model averaging or gossip does not speed up the fit, and name a strategy that would.
 
     Args:
         fit_spec: The fit.

@@ -40,9 +40,10 @@ def analyze_residuals(predicted: Array, actual: Array) -> ErrorAnalysis:
 
 
 def analyze_confusion(p: Array, actual: Array, classes: Sequence[Label]) -> ErrorAnalysis:
-    """Analyze probabilities p (N, K) against class indices (N,). K stands for any class that the model lacks.
+    """Summarize the confusion of probabilities p (N, K) with the true class indices (N,), and list the worst errors.
 
-    If the predicted class need not be the most probable one, p has K more columns that encode it as one-hot.
+    The index K stands for any class that the model lacks. If the predicted class need not be the most probable one,
+    p has K more columns that encode it as one-hot.
     """
     predicted = p[:, -len(classes) :].argmax(axis=1)
     sure = p[np.arange(len(p)), predicted]

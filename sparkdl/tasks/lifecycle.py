@@ -205,11 +205,11 @@ class TaskLifecycle:
         return "data", spec
 
     def with_basic_state(self) -> Self:
-        """Return the task to use if `RunOptions.learns_full_state` is false, as when an older run is resumed."""
+        """Return the task without its optional learned state. Used if `RunOptions.learns_full_state` is false."""
         return self
 
     def limit_state(self, saved: Mapping[str, Any]) -> Self:
-        """Return the task without any learned state that a checkpoint's `saved` task lacks, so that it resumes."""
+        """Return the task without any learned state that a checkpoint's task `saved` lacks, so the fit can resume."""
         return self
 
     def to_tensors(self) -> dict[str, Array]:

@@ -104,9 +104,9 @@ class SeveralLabels(Task):
         return [*map(bool, _list_classes(data))]
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        """Compare the models on the classes of the last one.
+        """Return the first `DataInfo` with the label classes of the last one, on which the models are then compared.
 
-        A class that it lacks would give it an enormous loss, which would hide the other labels.
+        A class that the last model lacks would give it an enormous loss, which would hide the other labels.
         """
         first = datasets[0]
         return replace(first, spec=replace(first.spec, label_classes=datasets[-1].spec.label_classes))
@@ -135,7 +135,7 @@ class SeveralLabels(Task):
 
 @dataclass(frozen=True)
 class _LabelsDecoder(Decoder):
-    """Outputs all predicted values as a vector, and columns for each label's class and probabilities, or number."""
+    """Outputs the vector of all predicted values, plus a prediction column per label and its class probabilities."""
 
     heads: tuple[tuple[Head, tuple[Label, ...]], ...] = field(kw_only=True)
 
@@ -157,7 +157,7 @@ class _LabelsDecoder(Decoder):
 
 
 def _decide(p: Array, classes: tuple[Label, ...]) -> Array:
-    """Convert one label's predictions (N, width) to its most probable classes or its numbers (N,)."""
+    """Convert one label's predictions (N, width) to its most probable classes, or to its regression values (N,)."""
     return np.asarray(np.array(classes)[expand_binary_probabilities(p).argmax(axis=1)] if classes else p[:, 0])
 
 

@@ -46,7 +46,7 @@ class MlflowModel:
 
     Attributes:
         input_columns: The columns that a request needs.
-        image_columns: Those that hold image files.
+        image_columns: The input columns that hold image files.
         default_params: The inference parameters, with their defaults.
     """
 
@@ -208,9 +208,9 @@ def enable_csv_requests() -> None:
 def enable_vector_arguments() -> None:
     """Let MLflow pass vectors and structs to a model whose inputs all have the type "any".
 
-    MLflow takes the fields of a UDF's only struct for the model's columns, and does not look for an input such as
-    "order.amount" in a struct. This therefore wraps its check of the signature. For sparkdl's models, that check also
-    skips the cells of a DataFrame, which MLflow would copy one by one.
+    If a UDF's only argument is a struct, MLflow treats its fields as the model's columns. MLflow also does not look up
+    an input such as "order.amount" inside a struct. This function therefore patches MLflow's signature check. For
+    sparkdl's models, the patched check also skips the cells of a DataFrame, which MLflow would copy one by one.
     """
     import mlflow.pyfunc
     import pandas as pd

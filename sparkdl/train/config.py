@@ -69,8 +69,8 @@ def _parse_augmentations(steps: Any) -> tuple[Augmentation, ...]:
 class Training:
     """Training hyperparameters that apply to every strategy.
 
-    A fit may choose `epochs`, `batch_size` and `augment` if they are omitted, so an omitted argument equals no explicit
-    value and is not printed.
+    A fit may choose `epochs`, `batch_size` and `augment` if they are omitted. An omitted argument therefore compares
+    unequal to any explicit value, and is not printed.
 
     Args:
         epochs: Number of passes over the training data. By default, a named network derives it from the rows.
@@ -217,7 +217,8 @@ class FitSpec:
         shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens. None until
             training begins.
         masks_by_sample: Whether a transformer's dropout masks are seeded per sample, instead of per worker.
-        step_values: The table (epochs, steps or 1, K) of values that a `LightningModule` computes from its counters.
+        step_values: The K values that a `LightningModule` computes from `current_epoch` and `global_step`, as an array
+            (epochs, steps or 1, K).
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a

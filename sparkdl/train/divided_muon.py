@@ -20,7 +20,10 @@ MANY_MATRICES = 48
 
 
 def divide_orthogonalization(fit_spec: FitSpec, ranks: Ranks | None = None) -> FitSpec:
-    """Return `fit_spec` with a Muon optimizer that orthogonalizes only this rank's matrices. Defaults to one rank."""
+    """Return `fit_spec` with a Muon optimizer that orthogonalizes only the matrices assigned to this rank.
+
+    `ranks` defaults to a single rank. If the fit does not divide that work, `fit_spec` is returned unchanged.
+    """
     ranks = ranks or Ranks()
     if not is_orthogonalization_divided(fit_spec, ranks.size):
         return fit_spec

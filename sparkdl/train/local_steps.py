@@ -17,9 +17,9 @@ EXACT_BITS = 32
 
 
 class LocalStepPolicy(NamedTuple):
-    """Derives the options of local steps from the numbers of replicas (R) and updates.
+    """Derives the options of model averaging and gossip from the numbers of replicas (R) and updates.
 
-    The defaults run a strategy exactly as its signature says. A fit gets `POLICY`, or the policy of its checkpoint.
+    The default instance leaves a strategy's options unchanged. A fit uses `POLICY`, or the policy of its checkpoint.
 
     Attributes:
         derives_options: Whether omitted options are derived. Otherwise they keep the defaults of their signatures.
@@ -29,11 +29,11 @@ class LocalStepPolicy(NamedTuple):
         rounds: A derived period leaves at least `rounds * sqrt(R)` rounds.
         few_replicas: Above this number, replicas share the state of the default optimizer.
         max_rate_factor: Largest factor on the default optimizer's rates.
-        memories: An outer momentum m spans 1 / (1 - m) rounds, and a fit should last this many times as long.
+        memories: The derived outer momentum m is limited so that the fit has at least `memories / (1 - m)` rounds.
         replicas: The meaning of `ModelAveraging(replicas="auto")` on several hosts.
         embedding_updates: The meaning of `Training(embedding_updates="auto")` in gossip and through the driver.
         useful_rows: The batch of a default Muon grows until each replica has this many rows, and at least doubles.
-        ample_rows: The batch stays if each replica already has this many rows.
+        ample_rows: The batch does not grow if each replica already has this many rows.
         max_batch_factor: Largest factor on the batch size.
         min_steps_per_epoch: The grown batch leaves at least this many updates per epoch.
         max_batch_rate: Largest factor on the rate of a grown batch.
@@ -168,10 +168,10 @@ def is_algorithm_specified(period: int, is_default_optimizer: bool) -> bool:
 
 
 def choose_policy(*, fixes_batches: bool = False, is_warm_start: bool = False) -> LocalStepPolicy:
-    """Return a fit's `LocalStepPolicy`. `fixes_batches` is true if the user has set the batch size or step count.
+    """Return a fit's `LocalStepPolicy`.
 
-    A warm start also keeps its batch size. It exchanges exact weights in gossip, because its updates are too small for
-    bfloat16.
+    The batch size does not grow with `fixes_batches`, which means that the user has set it or the step count, nor in a
+    warm start. A warm start also gossips exact weights, because its updates are too small for bfloat16.
     """
     policy = POLICY._replace(gossip_bits=EXACT_BITS) if is_warm_start else POLICY
     return policy._replace(batch_factor=1) if fixes_batches or is_warm_start else policy

@@ -104,8 +104,9 @@ def _fill_nulls(given: pa.Array, predicted: pa.ChunkedArray, name: str) -> pa.Ar
 def soften_labels(teacher: TrainedModel, scored: Frame, soft: float) -> Frame:
     """Mix the labels in a result of `add_predictions` with the teacher's predictions, which get the share `soft`.
 
-    A row becomes a row for each likely class or set of tags, with its share as `WEIGHT`. The weighted cross-entropy of
-    these rows is that of the soft target. A number becomes the weighted mean of label and prediction.
+    Each row is copied once per likely class or set of tags, with that label's share in the column `WEIGHT`. The
+    weighted cross-entropy of the copies equals that of the soft target. A regression label becomes the weighted mean of
+    the label and the prediction.
     """
     spec = teacher.data.spec
     names = [*replace(spec, valid_column=None, valid_time=None, valid_gap=None).required_columns, PREDICTION]
@@ -169,7 +170,10 @@ def _copy_rows_per_class(
 def _copy_rows_per_tag_set(
     labels: pa.Array, tags: pa.Array, probabilities: Array, soft: float
 ) -> tuple[Array, pa.Array, Array]:
-    """Return the row, tags and weight of each copy. A row's k-th copy has its k likeliest tags."""
+    """Express soft multi-label targets as weighted copies of the rows. A row's k-th copy has its k likeliest tags.
+
+    Return the row index, the tags and the weight of each copy.
+    """
     given = pc.index_in(labels.flatten(), tags).fill_null(-1).to_numpy()
     shares = soft * probabilities.astype(np.float64)
     shares[labels.value_parent_indices().to_numpy()[given >= 0], given[given >= 0]] += 1 - soft

@@ -421,7 +421,10 @@ def _serialize_trial_weights_and_history(
 
 
 def _select_members(models: Sequence[TrainedModel], limits: SizeLimits) -> list[int]:
-    """Return the positions of an ensemble's members, in models that are sorted best first, within the size limits."""
+    """Return the indices of the models that form the ensemble. `models` must be sorted best first.
+
+    Members must encode the data as the best model does. The worst are dropped until the ensemble is within `limits`.
+    """
     kept = [i for i, model in enumerate(models) if have_same_data_encoding(model.data, models[0].data)]
     while len(kept) > 1:
         combined = ensemble([models[i] for i in kept])

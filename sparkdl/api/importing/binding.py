@@ -114,9 +114,9 @@ def take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:
 
 
 def keep_integers(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph, is_needed: bool) -> DataSpec:
-    """Return a spec that rejects integers that float32 would round, for the inputs that need exact integers.
+    """Return a spec that rejects integers that float32 would round, in columns whose exact values the graph needs.
 
-    With `is_needed`, all integer columns that feed float inputs are treated so.
+    With `is_needed`, this applies to all integer columns that feed float inputs.
     """
     if scales_arrays(spec) or spec.numbers or any(len(x.shape) > 1 for x in graph.inputs if graph.in_shape == x.shape):
         return spec

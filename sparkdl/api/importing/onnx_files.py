@@ -147,7 +147,8 @@ def _import_layers(
 def _bind_inputs(spec: DataSpec, declared: Mapping[str, Shape]) -> dict[str, tuple[str, ...]]:
     """Map each input of an ONNX model to its feature columns, matching by name or else by position.
 
-    Names match in any letter case. If they do not, and several inputs share more features, each maps to ().
+    Names match in any letter case. If they do not match, a single input gets all features. Several inputs each map to
+    () unless there is one feature per input.
     """
     owners = {column: name for name, columns in spec.arguments.items() for column in columns}
     names = [owners.get(column, column) for column in spec.features]

@@ -107,7 +107,7 @@ def _probe(graph: RuntimeGraph) -> tuple[RuntimeGraph, list[Array]]:
 
 
 def _draw_rows(graph: RuntimeGraph, least: int, length: int) -> list[Array]:
-    """Draw inputs of integers from `least` to 1, which are also valid indices and masks."""
+    """Draw random inputs for the graph. They are integers from `least` to 1, and so also valid indices and masks."""
     rng = np.random.default_rng(0)
     shapes = (x.shape if x.varying_axis is None else (length, *x.shape[1:]) for x in graph.inputs)
     values = (rng.integers(least, 2, (ROWS, *shape)) for shape in shapes)

@@ -43,7 +43,7 @@ WINDOW = pa.struct([("chunk", pa.large_string()), ("start", pa.int64()), ("end",
 
 @dataclass(frozen=True)
 class Chunker:
-    """Replaces the text column `column` with the fields of `WINDOW`, whose names start with `prefix`."""
+    """Splits the texts in `column` into windows, one per row. The new columns are `WINDOW`'s fields with `prefix`."""
 
     windows: Windows
     column: str
@@ -104,7 +104,10 @@ class Chunker:
         return df.select(*(quote_column(name) for name in df.columns if name != source), windows)
 
     def find_source(self, columns: Sequence[str]) -> str:
-        """Return the text column's own spelling. Raise DataError if it is missing, or if a new name is taken."""
+        """Return the text column's name as spelled in `columns`.
+
+        Raise DataError if that column is missing, or if an output column already exists.
+        """
         spelled = match_column_name_case(columns, [self.column], False)
         require_columns_exactly_once([self.column], spelled)
         source = columns[spelled.index(self.column)]
@@ -118,7 +121,7 @@ class Chunker:
         return (self._split(texts) for (texts,) in batches)
 
     def _split(self, texts: Any) -> pa.ListArray:
-        """Return a list of `WINDOW` for each text. A null has one window of nulls."""
+        """Split each text into a list of `WINDOW` structs. A null text gives one window whose fields are null."""
         texts = decode_arrow_encodings(texts.combine_chunks() if isinstance(texts, pa.ChunkedArray) else texts)
         if not is_text(texts.type) and texts.null_count < len(texts):
             raise self._build_type_error(texts.type)

@@ -59,7 +59,7 @@ def report_unreadable_values(df: DataFrame, info: DataInfo) -> None:
 
 @contextmanager
 def relay_warnings(relay: Accumulator[Messages] | None) -> Iterator[None]:
-    """Add the warnings about feature columns that a block logs to `relay`."""
+    """Return a context that adds the warnings logged about feature columns to the accumulator `relay`."""
 
     def send(record: logging.LogRecord) -> bool:
         if relay is not None and record.levelno >= logging.WARNING:

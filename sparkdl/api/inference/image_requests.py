@@ -25,9 +25,9 @@ VARIABLE = "SPARKDL_IMAGE_PATHS"
 def reject_image_paths(
     batches: Iterable[pa.RecordBatch], info: DataInfo, path_columns: Collection[str] | None = None
 ) -> Iterator[pa.RecordBatch]:
-    """Yield the batches, but raise DataError for a path in an image column that must not open files.
+    """Yield the batches, but raise DataError if an image column holds a file path where paths are not allowed.
 
-    Unless `SPARKDL_IMAGE_PATHS` overrides it, only `path_columns` may open files. They default to the columns that held
+    Unless `SPARKDL_IMAGE_PATHS` overrides it, only `path_columns` may hold paths. They default to the columns that held
     paths in training.
     """
     allowed = info._path_columns if path_columns is None else path_columns

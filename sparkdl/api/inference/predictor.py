@@ -35,7 +35,7 @@ class Predictor:
         return chunks[0] if len(chunks) == 1 else concatenate_padded(chunks, np.nan)
 
     def predict_labels(self, x: Features) -> Array:
-        """Return the labels, and keep the probabilities of only one chunk at a time."""
+        """Return the predicted labels. Where possible, only one chunk's probabilities are in memory at a time."""
         scorer = self._scorer
         # Tags depend on the words of their rows, and the probabilities of an SVM do not give its labels.
         if scorer.reads_rows or has_choices(scorer.model.loss):
@@ -43,7 +43,7 @@ class Predictor:
         return np.concatenate(list(map(scorer.decode_labels, self._predict_chunks(x))))
 
     def predict_top_k(self, x: Features, k: int) -> tuple[Array, Array]:
-        """Return the k best labels and their probabilities, and keep the others of only one chunk at a time."""
+        """Return each row's k most likely labels and their probabilities, selected chunk by chunk to save memory."""
         labels, probabilities = zip(*(self._scorer.select_top_k(y, k) for y in self._predict_chunks(x)), strict=True)
         return np.concatenate(labels), np.concatenate(probabilities)
 

@@ -304,7 +304,10 @@ class Scorer:
 
     @cached_property
     def custom_label_type(self) -> pa.DataType | None:
-        """The type of a custom decoder's "prediction" if it is a class or a string, which `predict` cannot return."""
+        """The Arrow type of a custom decoder's "prediction" if it holds classes or strings, and otherwise None.
+
+        `predict` returns only numbers, so it cannot return such a column.
+        """
         dtype = self._decoder.get_column_types(self.outputs).get("prediction") if self._has_own_decode else None
         return dtype if self.classes or dtype == pa.string() else None
 

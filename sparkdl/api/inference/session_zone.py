@@ -39,7 +39,9 @@ def list_columns_with_time_zone(info: DataInfo) -> dict[str, str]:
 
 
 def restore_session_time_zone(batch: pa.RecordBatch, zones: Mapping[str, str], zone: str) -> pa.RecordBatch:
-    """Interpret naive timestamps as local times in `zone`, in the columns that the model reads in other `zones`.
+    """Convert naive timestamps, which are local times in the session's time zone `zone`, to UTC.
+
+    `zones` maps columns to the time zone in which the model reads them. Only those with another zone are converted.
 
     Raises:
         DataError: If a time occurs twice in `zone`, as at the end of daylight saving time.

@@ -54,8 +54,8 @@ class RowEncoder:
 
     Args:
         info: The description of the training data.
-        report: Callback that receives the network inputs of each request, except for a single row without any new
-            value.
+        report: Callback that receives the network inputs of a request. It is skipped for an all-numeric model's valid
+            rows, and for a single row in which no value needed batch preprocessing.
     """
 
     def __init__(self, info: DataInfo, report: Callable[[Array], object] = len) -> None:

@@ -17,7 +17,10 @@ INFERENCE = Ctx(keep=False)
 
 
 class SmallNetwork:
-    """Computes `model.predict_raw` for up to `max_rows` rows, with a fused copy that follows changes of `params`."""
+    """Computes `model.predict_raw` with low overhead, for up to `max_rows` rows.
+
+    It runs a fused copy of the network, which is rebuilt whenever `params` changes.
+    """
 
     def __init__(self, model: Model, params: Array) -> None:
         self._model = model

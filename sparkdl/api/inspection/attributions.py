@@ -182,7 +182,7 @@ class Explainer:
         return len(self.ranks) * (len(self.features) + 1) + removals
 
     def explain_rows(self, scorer: Scorer, rows: Iterable[pa.RecordBatch] | Array) -> Attributions:
-        """Explain raw rows, and keep them for the tables and charts."""
+        """Compute the attributions of raw rows. The result keeps the rows, for its tables and charts."""
         kept = rows if isinstance(rows, np.ndarray) else list(rows)
         count = len(kept) if isinstance(kept, np.ndarray) else sum(map(len, kept))
         with use_numpy_if(count < find_row_limit(scorer, self.ranks.size)):

@@ -69,7 +69,7 @@ def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
 
 
 def add_missing_metrics(metrics: tuple[Metric, ...], *others: Metric) -> tuple[Metric, ...]:
-    """Append the other metrics, except those whose names are taken."""
+    """Return `metrics` followed by each of `others` whose name is not already among them."""
     return (*metrics, *(other for other in others if all(other.name != metric.name for metric in metrics)))
 
 
@@ -133,7 +133,7 @@ def _sum_over_examples(
 
 
 def _adapt_to_rows(metrics: MetricSet, classes: int, info: DataInfo) -> MetricSet:
-    """Return `metrics` with the row count of the evaluation data `info`, and its labels that the model lacks."""
+    """Return `metrics` set up for the evaluation data `info`: with its row count, and its labels beyond `classes`."""
     labels = info.classes[classes:][:MAX_UNSEEN_CLASSES]
     return replace(metrics, rows=info.train_rows, unseen=UnseenClasses(classes, labels) if labels else None)
 

@@ -36,7 +36,7 @@ def list_output_owners(scorer: Scorer) -> list[tuple[str, Label]]:
 
 @dataclass(frozen=True, eq=False)
 class ExplainedRows:
-    """The input of `TrainedModel.explain`. Rows are described on demand, because their events cost predictions."""
+    """The rows passed to `TrainedModel.explain`. Each is described on demand, since that takes extra predictions."""
 
     scorer: Scorer
     rows: Array | list[pa.RecordBatch]

@@ -20,7 +20,7 @@ RAISES, LOWERS = "#d9771c", "#3b8bdb"
 
 
 class Section(NamedTuple):
-    """A table whose first row is its header and whose last column shows `effects`, with a chart label for each row."""
+    """One table of an explanation. `cells` starts with the header. `effects` and `labels` describe the chart's bars."""
 
     title: str
     cells: list[list[str]]
@@ -29,7 +29,7 @@ class Section(NamedTuple):
 
 
 def tabulate_explanation(row: Mapping[str, Any] | None, index: int) -> list[Section]:
-    """Build a table of the features with the largest effects, and one for each history with events that mattered."""
+    """Build a row's tables: one of its most influential features, and one of the top events per events column."""
     if row is None:
         return [Section(f"Row {index} is invalid, and was skipped.", [], [], [])]
     build = partial(_build_section, row)

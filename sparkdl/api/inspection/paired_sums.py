@@ -53,7 +53,7 @@ class GroupedMetricSums(NamedTuple):
         buckets: Sums (M, BUCKETS, size) for rows grouped by hash. Rows with the same `data.key` share a bucket.
         slices: Sums (M, size) over the rows that have a given value in a column, keyed by (column, value).
         unknown: Number of rows whose label no model knows. They count as errors.
-        unseen: Those labels, if a row has only one.
+        unseen: The labels of those rows. Empty if a row has several labels.
     """
 
     buckets: Array
@@ -156,7 +156,7 @@ class MultiModelEvaluator:
         return totals
 
     def _divide_examples(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        """Divide the rows that are too long for any model, so that all models are measured on the same whole rows."""
+        """Split the rows that exceed the models' input length, so that all models score the same full rows."""
         return self.task.divide_examples(batch, self.models[0].data, self.targets.target_shape)
 
     def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int, is_shuffled: bool = False) -> GroupedMetricSums:

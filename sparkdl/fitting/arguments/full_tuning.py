@@ -27,10 +27,12 @@ SAMPLED_STEPS = 1000
 def choose_tuning(
     settings: FitSettings, spec: DataSpec, weights: object, freeze: Sequence[str], plan: CheckpointPlan | None
 ) -> FitSettings:
-    """Set an omitted `model.tune` to "full" if the rate calls for it. A model in `weights` keeps its way of tuning.
+    """Set an omitted `model.tune` to "full" if the user's learning rate is too low for LoRA adapters.
+
+    A model in `weights` is tuned fully only if it was tuned fully before.
 
     Raises:
-        ConfigError: If a new language model that trains only adapters gets such a rate.
+        ConfigError: If the rate is that low for a new language model that can only train adapters.
     """
     preset = settings.hyperparameter_preset
     if preset is None or preset.name in RECIPES or preset.args.get("tune") or preset.args.get("lora_rank"):
@@ -63,7 +65,7 @@ def _is_fully_tuned(stored: DataSpec | None) -> bool:
 
 
 def _find_peak_factor(schedule: object) -> float:
-    """Return by how much a schedule raises the learning rate, in a fit of a usual length."""
+    """Return the largest factor, at least 1, that a schedule applies to the learning rate in a typical fit."""
     if not isinstance(schedule, Schedule):
         return 1.0
     factors = (schedule.compute_lr_factor(step, 100, SAMPLED_STEPS, schedule.init()) for step in range(SAMPLED_STEPS))

@@ -91,7 +91,7 @@ class FitRequest:
 
     @property
     def suits_large_batches(self) -> bool:
-        """Whether the strategy allows large batches, Muon and bagging, which full-batch and custom ones may not."""
+        """Whether the strategy allows large batches, Muon and bagging. Full-batch and custom strategies may not."""
         traits = get_traits(self.strategy)
         if traits.suits_large_batches or (is_built_in(self.strategy) and not traits.is_full_batch):
             return True
@@ -123,7 +123,7 @@ def resolve_arguments(
 
     `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is recorded as
     the source of the arguments. `knows_task` is true if the caller has already run `detect_task`.
-    A search passes `rate_chooses_tuning` in place of a checkpoint's `RunOptions`.
+    A search sets `rate_chooses_tuning` to False to keep a low learning rate from selecting full fine-tuning.
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)

@@ -19,10 +19,10 @@ class Inference(NamedTuple):
         infers_kinds: Whether a new model finds identifiers, and numbers and times that are written as strings.
         marks_ambiguous: Whether an ambiguous column is encoded both ways, such as a category and a number.
         chooses_holdout: Whether the columns and the number of rows may change the size of the validation split.
-        has_monitored_metric: Whether anything needs validation rows.
+        has_monitored_metric: Whether the fit monitors a metric, as early stopping does, and so needs validation rows.
         adds_statistics: Whether a new model gets target statistics where they help.
         reads_units: Whether a new model also finds amounts, durations, times of day and periods.
-        embeds_integers: Whether all integers may be codes, as the fields of a click model are.
+        embeds_integers: Whether any integer column may hold categorical codes, as in click-through rate models.
     """
 
     detects_text: bool = False
@@ -36,7 +36,7 @@ class Inference(NamedTuple):
 
 
 def limit_inference(supported: Inference, given: DataSpec) -> Inference:
-    """Return the `supported` inferences, without a choice of the validation split if the user has configured it."""
+    """Return `supported`, with `chooses_holdout` true unless the user has set `valid_fraction` or `valid_time`."""
     return supported._replace(chooses_holdout=is_omitted(given.valid_fraction) and given.valid_time is None)
 
 

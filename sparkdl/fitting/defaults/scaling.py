@@ -65,7 +65,10 @@ def standardize(info: DataInfo, model: Model, scales: Scales) -> DataInfo:
 
 
 def scale_pixel_arrays(info: DataInfo) -> DataInfo:
-    """Scale arrays of pixels from 0 to 255 if the mean and std imply that. Raise ConfigError for other large values."""
+    """Set `scale` to 1/255 if it is omitted and the inputs are pixels from 0 to 255, but `mean` and `std` assume 0-1.
+
+    Raise ConfigError if the inputs are too large for `mean` and `std`, but may not be pixels.
+    """
     size = 0.0 if info.profile is None else np.hypot(*info.profile.scales).max() * min(info.spec.std or (1,))
     if size <= FAR_STD[1] or (spec := imply_pixel_scale(info.spec)) is info.spec:
         return info

@@ -37,7 +37,8 @@ def holds_classes(
     """Return whether the integers in the column `name` are classes, judging by its name, its values and the features.
 
     Raises:
-        DataError: If texts or images have consecutive numbers as labels, and their name does not tell.
+        DataError: If texts or images are labeled with consecutive integers, and the column's name suggests neither
+            classes nor regression targets.
     """
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|[\W_]+", " ", name).lower().strip()
     if AMOUNT_WORDS.search(words):

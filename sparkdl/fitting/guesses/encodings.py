@@ -73,7 +73,7 @@ class ColumnSample(NamedTuple):
 
 
 def declares_array(spec: DataSpec) -> bool:
-    """Return whether the features are one array by their shape, their decoding or a given scaling."""
+    """Return whether the spec treats the features as one array, by setting `shape`, `mean`, `scale` or `image`."""
     return bool(spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none")
 
 
@@ -199,7 +199,7 @@ def _guess_amounts(
 
 
 def reread_categories(spec: DataSpec, sample: ColumnSample, inference: Inference) -> DataSpec:
-    """Return `spec` with kinds for the remaining strings that are dates or amounts. See `reread_strings`."""
+    """Return `spec` with column kinds for the remaining string columns of dates or amounts. See `reread_strings`."""
     strings, _ = list_strings_and_ids(list_open_fields(spec, sample.fields) or ())
     adapts = inference.infers_kinds
     reads_twice = adapts and inference.marks_ambiguous
@@ -234,7 +234,7 @@ def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
 def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample, rereads: bool) -> DataSpec:
     """Return `spec` with the kinds of free text and wide sparse vectors. Warn of vectors that need a setting.
 
-    With `rereads`, dates of many words are left to `reread_categories`.
+    With `rereads`, dates that are written in several words are not taken for text, but left to `reread_categories`.
     """
     for name, declared in list_word_counts(spec).items():
         if name in sample.values and (numbers := _find_vector_numbers(sample, name, declared.size)):

@@ -38,11 +38,11 @@ CLASSIFIED_VALUES = 1000
 
 
 def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> Events:
-    """Complete the kind of the column `name` from a sample of all features and of any `valid_time`.
+    """Complete the `Events` kind of the column `name`, from a sample of all features and of any `valid_time` column.
 
     Raises:
-        ConfigError: If the kind names a column that is no feature, or a field that the events lack, or if
-            events follow their row's time and the kind does not name that time.
+        ConfigError: If the kind names a column that is not a feature, or a field that the events lack. Also if some
+            events are later than their row's time, and the kind does not name that time column.
         DataError: If no field can be read.
     """
     for other in given.row_columns:
@@ -161,7 +161,7 @@ def _classify(name: str, values: pa.Array) -> str:
 def _find_matches(
     kind: Events, events: Mapping[str, pa.Array], columns: Mapping[str, pa.Array]
 ) -> Iterator[tuple[str, str]]:
-    """Pair fields with the columns of the same name, and strings also with columns that hold the same strings."""
+    """Yield the pairs (event field, row column) that have the same name and type, or largely the same strings."""
     groups = {name: _classify(name, values) for name, values in columns.items()}
     yield from ((key, key) for key in kind.categories if groups.get(key) == "categories")
     yield from ((key, key) for key in kind.numbers if groups.get(key) == "numbers")

@@ -138,8 +138,8 @@ def _resolve_files(
 ) -> tuple[list[ColumnProfile], dict[str, str], list[str]]:
     """Decide which path columns are read as images. Return the profiles, the reasons for skipping, and warnings.
 
-    Beside other features, image ids that repeat stay categories, such as the film ID in a table of ratings.
-    Ids of recordings open no files there, because such a table usually holds their extracted features.
+    If the table has other features, image IDs that repeat stay categories, such as the film ID in a table of ratings.
+    So do the IDs of recordings, because such a table usually holds the features extracted from them.
     """
     forms = "image paths", "image ids", "file names"
     paths, ids, names = ([c.name for c in columns if c.holds == form] for form in forms)

@@ -65,7 +65,7 @@ def detect_task(
 
 
 def _holds_transcripts(name: str, sample: pa.Table) -> bool:
-    """Return whether the labels of recordings are transcripts: by their name, or as strings that rarely repeat."""
+    """Return whether a label column holds transcripts, judging by its name or by strings that rarely repeat."""
     if name not in sample.column_names or not is_text(sample[name].type):
         return False
     texts = sample[name].drop_null().to_pylist()

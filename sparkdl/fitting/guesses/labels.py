@@ -40,7 +40,8 @@ def infer_task(
 
     `family` is the task that the user has requested, if any. `count_rows` returns the number of rows. If it is given,
     string labels that resemble prices or tag lists are still read as classes when there are enough rows per class.
-    `are_classes` decides on many integers, given a function that reads all of them. Without it, they are amounts.
+    `are_classes` decides whether a label with many distinct integers holds classes, given a function that reads all
+    labels. Without `are_classes`, such a label is a regression target.
     """
     if family == MULTILABEL.name:
         return MULTILABEL

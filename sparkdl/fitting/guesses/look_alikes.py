@@ -134,7 +134,7 @@ def _differ_by_order(labels: Collection[str]) -> bool:
 
 
 def check_merged_labels(name: str, labels: Collection[str]) -> None:
-    """Raise DataError if a few labels differ only in the order of their words, and so may be rare classes."""
+    """Raise DataError if labels differ only in word order, so that reading them as tag sets might merge classes."""
     if _differ_by_order(labels):
         raise DataError(
             f"column {name!r} has labels that differ only in word order, so it needs a task; got none. For sets of "
@@ -149,9 +149,9 @@ def _split_words(labels: Collection[str]) -> set[tuple[str, ...]]:
 def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
     """Return whether each tag is a fixed attribute of its item, such as the department of a product in a basket.
 
-    Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences. Nor are
-    the fields of a record, such as the street of an address, which come in one order. One of them is in nearly every
-    row, or in most rows and never twice.
+    Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences. Tags
+    that name the fields of a record, such as the street of an address, are not attributes either. They are recognized
+    by their fixed order, and by a tag that occurs in nearly every row, or in most rows and never twice in a row's list.
     """
     rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
     counts = Counter(tag for _, names in rows for tag in names)

@@ -42,7 +42,10 @@ def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible
 
 
 def infer_event_fields(spec: DataSpec, source: Source) -> DataSpec:
-    """Declare the fields of each events column. The first rows would not do, since early histories are often empty."""
+    """Return `spec` with the fields of each events column inferred.
+
+    The rows are sampled uniformly, because the first rows often have no events yet.
+    """
     kinds = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
     kinds = {name: kind for name, kind in {**kinds, **spec.columns}.items() if isinstance(kind, Events)}
     names = [name for name in spec.required_columns if name in (*spec.features, spec.valid_time)]
@@ -79,7 +82,10 @@ def _sample_columns(source: Source, spec: DataSpec, inference: Inference) -> enc
 
 
 def _sample_vectors(source: Source, name: str, *, is_declared: bool) -> pa.Array:
-    """Return a few vectors, or up to SAMPLE_BYTES of them if they may be sparse counts with numbers among them."""
+    """Sample a few vectors of a column, or up to SAMPLE_BYTES of them if they may be sparse word counts.
+
+    The larger sample serves to find the entries that hold ordinary numbers instead of counts.
+    """
     first = read_vectors(source, name, DENSITY_ROWS)
     if not (is_declared or measure_word_vectors(first) or detect_text_or_sparse_vector(pa.chunked_array([first]))):
         return first

@@ -48,7 +48,10 @@ def _may_be_row_id(column: ColumnProfile, sample: pa.ChunkedArray) -> bool:
 
 
 def _count_values(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Yield the row counts of each column's values with the smallest hashes, a sample that all partitions agree on."""
+    """Count the rows per value in each column, for only the COUNTED_VALUES values with the smallest hashes.
+
+    Selecting by hash makes all partitions sample the same values.
+    """
     found: dict[int, tuple[Array, Array]] = {}
     for i, column in (each for batch in batches for each in enumerate(batch.columns)):
         hashes, rows = found.get(i, (np.empty(0, np.int64), np.empty(0, np.int64)))

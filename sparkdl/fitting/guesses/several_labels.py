@@ -29,8 +29,8 @@ MAX_CLASSES = 1_000
 def needs_own_tasks(source: Source, sample: pa.Table, spec: DataSpec, given: Selection | None = None) -> bool:
     """Return whether several labels need the task "multitask", because they differ in kind or some are missing.
 
-    Missing labels count only for a configuration that is being inferred, with the settings `given`. In a written one,
-    they would change the task from one run to the next.
+    Missing labels count only if `given` is passed, which means that the configuration is being inferred. With an
+    explicit configuration, they would change the task from one run to the next.
     """
     columns = [sample[name] for name in spec.label_columns]
     types = [get_logical_type(column.type) for column in columns]
@@ -96,7 +96,10 @@ def _takes_labels(net: Any, spec: DataSpec) -> bool:
 
 
 def _infer_task(source: Source, name: str, sample: pa.ChunkedArray) -> str:
-    """Booleans, 0 and 1, and words are classes. Other numbers are amounts, also if they are written as text."""
+    """Infer one label's task: classification for booleans, 0 and 1, or words, and regression for other numbers.
+
+    Numbers that are written as text count as numbers.
+    """
     kind = get_logical_type(sample.type)
     values = {value for value in sample.drop_null().to_pylist() if value == value}
     if is_text(kind):
@@ -110,7 +113,7 @@ def _infer_task(source: Source, name: str, sample: pa.ChunkedArray) -> str:
 
 
 def _collect_classes(source: Source, spec: DataSpec, name: str) -> tuple[Any, ...]:
-    """Return the classes in the spec, followed by the further ones in all rows."""
+    """Return the classes of the label `name`: those in the spec, followed by any others that occur in the data."""
     found = collect_distinct(source.iterate_distinct([name], MAX_CLASSES + 1), MAX_CLASSES + 1)
     values = {value.strip() if isinstance(value, str) else value for value in found if value == value}
     values -= {"", *spec.missing}

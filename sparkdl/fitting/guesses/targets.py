@@ -1,4 +1,4 @@
-"""The tags of a multi-label target, from the first lists and the distinct labels."""
+"""Inference of the tags of a multi-label target, from a sample of its lists and from its distinct labels."""
 
 from __future__ import annotations
 

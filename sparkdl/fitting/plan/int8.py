@@ -45,7 +45,10 @@ _cosines = WeakKeyDictionary[Shards, dict[str, list[float]]]()  # a search plans
 
 
 class Int8Choice(NamedTuple):
-    """The result of the int8 check: the reason to train in float32 or None, and the `quantized` matrices for reuse."""
+    """The result of the int8 check.
+
+    `objection` is the reason to train in float32, or None. `quantized` holds the int8 base weights, for reuse.
+    """
 
     objection: SettingSource | None
     quantized: FrozenParameters | None = None
@@ -79,7 +82,10 @@ def check_int8(fit_spec: FitSpec, dataset: Dataset) -> Int8Choice:
 
 
 def _measure_cosines(fit_spec: FitSpec, dataset: Dataset, rows: int) -> tuple[list[float], FrozenParameters | None]:
-    """Compare the gradients of new adapters on batches of `rows` rows. Also return the int8 base weights."""
+    """Return the cosine similarities of the adapters' gradients with float and with int8 base weights.
+
+    There is one per batch of `rows` rows. The int8 base weights are returned too.
+    """
     exact = _freeze_base_weights(fit_spec, dataset)
     rounded = quantize_frozen_weights(exact)
     params = exact.init(np.random.default_rng(fit_spec.training.seed), fit_spec.training.dtype)

@@ -10,7 +10,10 @@ USUAL_NETWORKS = 5  # a model with more bags must have smaller ones
 
 
 def is_small_fit(plan: FitPlan, checkpoint: Checkpoint | None = None) -> bool:
-    """Return whether the fit uses NumPy. Its plan decides, unless it resumes a run that began with the kernels."""
+    """Return whether the fit is so small that it uses NumPy instead of compiled kernels.
+
+    A resumed run that began with compiled kernels keeps them.
+    """
     if checkpoint is not None and checkpoint.state["versions"].get("kernels") != "NumPy":
         return False
     model = plan.fit_spec.model

@@ -136,10 +136,10 @@ class StartingPoint:
         checkpoint: Checkpoint to resume. It takes precedence over `weights`.
         same: Whether the checkpoint must have the same hyperparameters and data.
         known: Description of the original training data, whose classes and scaling are kept.
-        options: How rows become examples, which a resumed fit or search keeps.
+        options: The rules that derive features, examples and losses. A resumed fit or search keeps its earlier ones.
         reading: The reading options of a resumed run that stores no description of its data.
         given: The user's settings without any default, for the checkpoints.
-        stored_values: What the rules chose for the checkpoint's run, if the user's settings are the same.
+        stored_values: The defaults that were resolved for the checkpoint's run, if the user's settings are unchanged.
     """
 
     settings: Settings
@@ -542,7 +542,7 @@ def _initialize_output_bias(fit_spec: FitSpec, params: Array) -> None:
 
 
 def _reject_other_constants(net: Layer, weights: SavedWeights) -> None:
-    """Raise ConfigError if the weights differ in a tensor that is part of a graph, such as an integer buffer."""
+    """Raise ConfigError if `weights` has other values for a constant of the graph `net`, such as an integer buffer."""
     variables = net.variables if isinstance(net, OperatorGraph) else ()
     stored = [v for v in variables if v.data and v.name in weights.tensors]
     if names := [v.name for v in stored if not np.array_equal(v.decode(), weights.tensors[v.name], equal_nan=True)]:

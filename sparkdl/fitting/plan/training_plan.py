@@ -205,7 +205,7 @@ def plan_training(given: FitRequest, dataset: Dataset) -> FitPlan:
 
 
 def _confirm_int8(plan: FitPlan, dataset: Dataset) -> FitPlan:
-    """Return the plan in float32, unless the int8 base weights that its recipe proposes are measured to be safe."""
+    """Check the int8 base weights that the plan's recipe proposes, and turn int8 off if they are not safe."""
 
     def switch_off(fit_spec: FitSpec) -> FitSpec:
         return replace(fit_spec, training=replace(fit_spec.training, int8=False))

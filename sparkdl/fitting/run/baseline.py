@@ -52,7 +52,7 @@ def score_baseline(fit_spec: FitSpec, train: Rows, scored: Rows) -> dict[str, An
 
 
 def _minimize_loss(fit_spec: FitSpec, start: Array, train: Rows) -> Array:
-    """Search the constant outputs with the lowest loss. Rprop (Riedmiller 1993) needs no scale, only the signs."""
+    """Find the constant outputs with the lowest loss, using Rprop (Riedmiller 1993), which needs no learning rate."""
     stride = math.ceil(len(train.y) * start.size / MAX_FITTED_OUTPUTS)
     y = train.y[::stride]
     w = None if fit_spec.info.spec.weight is None else train.w[::stride]

@@ -29,7 +29,7 @@ SETTLED_RATE = 0.02  # of the peak rate
 
 
 def settle_statistics(model: TrainedModel, fit_spec: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
-    """Re-estimate BatchNorm's running statistics. Return `model` unchanged if its last learning rate was small."""
+    """Re-estimate BatchNorm's running statistics, unless the model has trained long and ended at a low rate."""
     record = model.saved_record
     has_settled = record.get("step", 0) >= SETTLED_STEPS and record["lr"] <= SETTLED_RATE * fit_spec.optimizer.lr
     return model if has_settled else remeasure_statistics(model, shards, backend)

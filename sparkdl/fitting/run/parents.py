@@ -28,7 +28,7 @@ class Parent(NamedTuple):
     data: DataInfo
 
     def may_have_seen(self, info: DataInfo) -> bool:
-        """Return whether the parent has trained on all its rows, and the validation rows may be among them."""
+        """Return whether the parent trained on all its rows, and these may include the validation rows of `info`."""
         if not (info.valid_rows and _has_used_all_rows(self.verdict)):
             return False
         time, _ = find_ordering_time(self.data) or (None, None)

@@ -36,15 +36,15 @@ MAX_KEYS = MAX_INDEX + 1 - FIRST  # of one column
 def add_target_statistics(
     shards: Shards, backend: Backend, start: StartingPoint, is_default: bool, chosen: TargetStatistics | None = None
 ) -> None:
-    """Fit the target statistics of a new model, or update those of a stored one, in `shards.info`.
+    """Fit the target statistics of a new model, or update those of a stored one, and store them in `shards.info`.
 
-    `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set. It then gets them if,
-    in some column, values with 3 to 49 rows make up a tenth of the rows and explain 2 % of the label's variance beyond
-    a linear model of the numeric columns. A large table instead gets the groups that predict the label. With `chosen`,
-    the model gets those groups.
+    If `DataSpec.target_statistics` is not set, a new model gets statistics only with `is_default`, and only if they
+    help: in some column, the values that occur in 3 to 49 rows must make up a tenth of the rows, and explain 2 % of the
+    label's variance beyond a linear model of the numeric columns. On a large table, the column groups that predict the
+    label are selected instead. If `chosen` is given, a new model uses its groups.
 
     Raises:
-        ConfigError: If they are requested for labels or columns that cannot have them.
+        ConfigError: If target statistics are requested for labels or columns that do not support them.
     """
     info = shards.info
     encoder = info.preprocess
@@ -91,7 +91,7 @@ def count_new_rows(info: DataInfo, rows: Any, *, replaces: bool = False) -> Data
 
 
 def _resume(statistics: TargetStatistics, start: StartingPoint, shards: Shards, backend: Backend) -> TargetStatistics:
-    """Count the rows of a resumed fit again if they have changed, or if its checkpoint has pooled their folds."""
+    """Recompute a resumed fit's target statistics if its rows have changed, or its checkpoint pooled the folds."""
     if start.has_other_rows(shards.info):
         statistics = replace(statistics, min_rows=shards.info.spec.min_stored_rows)
         return statistics.with_totals(sum_labels(statistics, shards, backend))

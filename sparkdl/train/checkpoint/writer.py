@@ -51,7 +51,7 @@ MAX_FAILED_WRITES = 3  # in a row
 class CheckpointManager:
     """Writes, prunes and restores the checkpoints of one fit.
 
-    A checkpoint is always written when the fit ends. Training outlasts a short outage of the storage, but ends with a
+    A checkpoint is always written when the fit ends. Training survives a short storage outage, but ends with a
     `TrainingError` if the first write, the final one or three in a row fail, or if another job takes the folder.
 
     Args:
@@ -131,10 +131,11 @@ class CheckpointManager:
 
         Args:
             run: The training state to save.
-            is_final: Whether no later checkpoint can make up for a failed write.
+            is_final: Whether this is the last checkpoint of the fit, so that a failed write is an error.
 
         Raises:
-            TrainingError: If another job holds the folder, or this is the first, the final or the third failed write.
+            TrainingError: If another job holds the folder, or if the write fails and is the fit's first write, its
+                final write or the third failure in a row.
         """
         name = f"step-{run.step:08d}"
         path = self._retention.path(name)

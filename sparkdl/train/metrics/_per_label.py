@@ -71,7 +71,7 @@ class LabelMean(Metric):
 
 
 def bind_to_labels(metric: Metric, labels: Sequence[Head]) -> Iterator[tuple[str, Metric]]:
-    """Yield the metric's mean over the labels that it suits, and then its version for each of them, with their names.
+    """Yield (name, metric) pairs: first the mean of `metric` over all labels that it suits, then one per such label.
 
     Raises:
         ValueError: If the metric suits no label.

@@ -357,7 +357,7 @@ class AUC(Metric):
 
 
 def resolve_average(metric: Metric, classes: int) -> Metric:
-    """Replace a metric's average "auto" with the one that it stands for, given the model's number of classes."""
+    """Return the metric with `average="auto"` replaced by "macro" for more than two classes, or else by "binary"."""
     if isinstance(metric, PerClassMetric) and metric.average == "auto":
         return replace(metric, average="macro" if classes > 2 else "binary")
     return metric

@@ -139,7 +139,7 @@ class FunctionMetric(Metric):
         return self._call(rows)
 
     def _call(self, rows: Array) -> float | list[Any]:
-        """Call the function with the kept weights, targets and predictions (N, width)."""
+        """Call the user's function on `rows` (N, width), each of which holds a weight, a target and a prediction."""
         w = rows[:, 0]
         y, pred, options = self._build_arguments(*np.split(rows[:, 1:], self._widths[:1], axis=1))
         weights = self._parameters.get("sample_weight")
@@ -180,7 +180,7 @@ class FunctionMetric(Metric):
         return y, pred, {"labels": labels} if defaults.get("labels", ()) is None else {}
 
     def check_arguments(self) -> None:
-        """Raise ConfigError if the function would get predicted labels, although its code is for probabilities."""
+        """Raise ConfigError if the function would receive predicted labels, but appears to expect probabilities."""
         if self.kind == "values" or self.is_from_sklearn or self._takes_probabilities:
             return
         name = self._prediction_parameter

@@ -17,7 +17,7 @@ MAX_LOG_ODDS = 20.0
 
 @cache
 def get_bin_edges() -> Array:
-    """Return the lowest probability of each bin. Even steps in the log-odds resolve rare and certain classes alike."""
+    """Return each bin's lowest probability. Bins are evenly spaced in log-odds, so they are fine near 0 and 1."""
     return np.concatenate([[0], 1 / (1 + np.exp(-np.linspace(-MAX_LOG_ODDS, MAX_LOG_ODDS, BINS - 2))), [1]])
 
 
@@ -25,7 +25,8 @@ def get_bin_edges() -> Array:
 class ScoreHistogram(Metric):
     """A histogram of the predicted probability of the class `positive`.
 
-    The rows of the result (3, BINS) are the weight of the negatives, the weight of the positives, and their number.
+    The result (3, BINS) holds for each bin the weight of the negatives, the weight of the positives, and the number of
+    positives.
     """
 
     name = "score_histogram"

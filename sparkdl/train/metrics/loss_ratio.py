@@ -14,7 +14,7 @@ from sparkdl.train.metrics.regression import R2
 
 @dataclass(frozen=True)
 class LossRatio(Metric):
-    """The log loss of class indices y, or the squared error of numbers y, divided by that of the best constant.
+    """The log loss (classification) or squared error (regression), divided by that of the best constant prediction.
 
     It has no unit, so it can be averaged over labels, and compared between models with different target scales.
     """

@@ -169,7 +169,10 @@ def find_metric_for_loss(loss: Loss) -> Metric | None:
 
 
 class UnseenClasses(NamedTuple):
-    """The classes that a model lacks. Their indices start at `first`, and the last label stands for any later index."""
+    """The classes that occur in the data but not in the model.
+
+    Their indices start at `first`. The last entry of `labels` also stands for all higher indices.
+    """
 
     first: int
     labels: tuple[Label, ...] = ("(unseen)",)
@@ -503,7 +506,7 @@ class MetricSet:
         return loss.levels if isinstance(loss, Quantile) else ()
 
     def _configure_metric_from_loss(self, metric: Metric, column: int | None) -> Metric:
-        """Return the metric with the training loss's quantile levels or Tweedie power, or its average, filled in."""
+        """Fill in the metric's quantile levels or Tweedie power from the training loss, or resolve its `average`."""
         if isinstance(metric, PerClassMetric):
             if column is not None and self._averages_tags(metric):  # one tag's own score
                 return replace(metric, average="binary")

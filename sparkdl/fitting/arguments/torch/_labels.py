@@ -25,7 +25,8 @@ def follow_label_names(
     case is that of the data. If the data has a label outside `names`, return the unchanged spec and None.
 
     Raises:
-        ConfigError: If sorting such labels would give one of the module's classes another output.
+        ConfigError: If the data has a label outside `names`, and sorting its labels would move one of the module's
+            classes to a different output.
     """
     if spec.tags or not spec.reading.follows_modules:
         return spec, None

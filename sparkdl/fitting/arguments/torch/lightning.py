@@ -50,7 +50,7 @@ METRIC_NAMES = {"acc": "accuracy", "iou": "mean_iou", "miou": "mean_iou", "jacca
 def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -> tuple[FitSettings, list[str]]:
     """Add the optimizer and scheduler from a `LightningModule`'s `configure_optimizers` to the fit's settings.
 
-    Warn once about the parts of the module that the fit leaves out, which do not affect its training.
+    Warn once about the hooks and other parts of the module that the fit does not run.
 
     Returns:
         The settings, and patterns of the parameters that the module's optimizer leaves out.
@@ -101,7 +101,10 @@ def add_step_values(imported: Any, fit_spec: FitSpec) -> FitSpec:
 
 
 def count_last_epoch(model: Model, params: Array, fit_spec: FitSpec, epochs: int) -> Array:
-    """Set the counter buffers in a copy of `params` as after `epochs` epochs, if the module predicts with them."""
+    """Return `params` with the buffers derived from `current_epoch` and `global_step` set for `epochs` epochs.
+
+    The result is a copy, or `params` itself if the module's predictions do not depend on those counters.
+    """
     table = fit_spec.step_values
     if table is None or len(table) <= max(epochs, fit_spec.training.epochs):
         return params
@@ -152,7 +155,7 @@ def _has_own_step(module: Any) -> bool:
 
 
 def _follow_optimizer(imported: Any, settings: FitSettings, strategy: Strategy) -> tuple[FitSettings, list[str]]:
-    """Add the module's optimizer to the settings, and its scheduler unless they have a schedule."""
+    """Add the module's optimizer to the settings, and also its scheduler if the settings have no schedule."""
     module = imported.original
     with _configure(module, "optimizer") as (_, source, schedulers):
         if not getattr(module, "automatic_optimization", True):
@@ -211,7 +214,7 @@ def _defer_scheduler(imported: Any, base_lr: float, strategy: Strategy) -> Sched
 
 
 def _run_loop(view: Any, optimizer: Any, schedulers: list[dict[str, Any]], fit_spec: FitSpec) -> dict[str, Any]:
-    """Run Lightning's loop without data. Return each option's values (epochs, updates, groups) at the updates."""
+    """Run Lightning's loop without data, and return each optimizer option's values (epochs, updates, groups)."""
     columns: dict[str, list[float]] = defaultdict(list)
 
     def record(*_: Any, **__: Any) -> None:
@@ -249,7 +252,7 @@ def _find_monitored_metric(
 ) -> GroupPlateau:
     """Return `schedule` with its monitored key, such as "val/acc", mapped to the fit's name for the metric.
 
-    `logged` describes the keys that the module's steps log. For anything that it does not tell, the key's name is used.
+    `logged` describes the keys that the module's steps log. Whatever it leaves open is inferred from the key's name.
     """
     from sparkdl.nn.torch.lightning.training import Logged
 

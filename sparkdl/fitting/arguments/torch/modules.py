@@ -83,8 +83,8 @@ def import_network_and_loss(
 ) -> Adapted:
     """Convert a PyTorch module to an operator graph, and a PyTorch loss or a loss function to a `Loss`.
 
-    With `is_plain`, which a resumed run may need, a `LightningModule` is imported as a
-    plain module, and the model's predictions depend only on the loss function, not on the labels or metrics.
+    With `is_plain`, which a resumed run may need, a `LightningModule` is imported as a plain module. The form of the
+    model's predictions then depends only on the loss function, not on the labels or metrics.
 
     Raises:
         ConfigError: If the network, the loss and the columns do not suit each other.

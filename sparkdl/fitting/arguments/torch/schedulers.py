@@ -162,7 +162,10 @@ def record_schedule(fit_spec: FitSpec) -> FitSpec:
 def build_schedule(
     name: str, table: Mapping[str, Array], interval: Literal["step", "epoch"], base_lr: float
 ) -> Schedule:
-    """Return the schedule that replays each option's values (rows, groups). Raise ConfigError if they are invalid."""
+    """Build a schedule that replays `table`, which holds each optimizer option's values (steps or epochs, groups).
+
+    Raise ConfigError if a learning rate is negative or not finite, or if a momentum that changes starts at 0.
+    """
     rates = table["lr"] / base_lr
     if not (np.isfinite(rates) & (rates >= 0)).all():
         raise ConfigError(
@@ -176,7 +179,10 @@ def build_schedule(
 
 
 def _reject_if_meant_for_epochs(name: str, rates: Array, steps_per_epoch: int) -> None:
-    """Raise ConfigError if the rate halves within as many updates as the fit has epochs, or vanishes early."""
+    """Raise ConfigError if a scheduler that is stepped after each update appears to be designed for epochs.
+
+    That is so if the rate halves within as many updates as the fit has epochs, or is near 0 for much of the fit.
+    """
     peaks = np.maximum.accumulate(rates)
     is_halved = ((rates <= peaks / 2) & (peaks > 0))[: len(rates) // steps_per_epoch]
     is_vanished = rates < VANISHED_RATE * peaks

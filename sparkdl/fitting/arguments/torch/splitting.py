@@ -28,7 +28,7 @@ REMEDY = "Set workers=1, or training.virtual_workers for groups of rows that are
 def verify_and_adapt(
     module: Any, fit_spec: FitSpec, given: Training, workers: int, read_rows: Callable[[int], tuple[Array, Array]]
 ) -> FitSpec:
-    """Verify an `ImportedModule`. Return `fit_spec` without automatic minibatch splitting, if that changes results.
+    """Verify an `ImportedModule`, and return `fit_spec` with automatic minibatch splitting off if it changes results.
 
     Raises:
         ConfigError: If the import differs from the module.
