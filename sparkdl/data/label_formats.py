@@ -63,7 +63,11 @@ class FormatEvidence:
         return max(FORMATS, key=self.rows.__getitem__) if self.rows else fallback
 
     def check(self, name: str, chosen: str, is_stored: bool) -> None:
-        """Raise DataError if the number format of labels such as "1.000" is ambiguous. With `is_stored`, only warn."""
+        """Raise DataError if the number format of labels such as "1.000" is ambiguous.
+
+        `chosen` is the selected format, or "". With `is_stored`, the data is read for an existing model, and the
+        message is only logged.
+        """
         is_mixed = len(self.rows) > 1 and min(self.rows.values()) > MAX_ODD_SHARE * self.rows.total()
         if self.ambiguous and (is_mixed or (not chosen and self.has_hundreds and "." in self.ambiguous)):
             message = (

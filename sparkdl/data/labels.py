@@ -30,9 +30,10 @@ INITIALS = {*"ynmft"}  # of yes and no, male and female, or true and false
 
 
 def _fold_spellings(labels: Iterable[str], deciding: int | None = None) -> list[str]:
-    """Return a key for each label that ignores outer spaces, a final period and, unless most are codes, the case.
+    """Return a key for each label, under which spellings such as "Yes", "yes " and "yes." are equal.
 
-    Only the first `deciding` labels decide whether most are codes, and spellings of one label count once.
+    Case is ignored, except in short codes such as "Aa" if most distinct labels are codes. Only the first `deciding`
+    labels count for that majority.
     """
     texts = [re.sub(r"(?<=\w)\.$", "", normalize_string(label)) for label in labels]
     folded = {text.casefold() for text in texts[:deciding]}
@@ -53,7 +54,7 @@ def merge_spellings(rows_per_label: Mapping[Any, int]) -> dict[Any, int]:
 
 
 def drop_spellings(labels: Iterable[Any]) -> tuple[Any, ...]:
-    """Return the distinct labels in their order, with only the first of spellings such as "Yes" and "yes "."""
+    """Return the distinct labels in their order. Of variant spellings, such as "Yes" and "yes ", keep the first."""
     labels = list(labels)
     keys = _fold_spellings(labels) if all(isinstance(label, str) for label in labels) else labels
     first: dict[Any, Any] = {}

@@ -19,13 +19,13 @@ class ReadingOptions(NamedTuple):
         checks_labels: Whether missing-value markers are excluded from the classes, and mostly unique labels are
             rejected.
         stratifies_split: Whether rare classes and duplicates are moved between the sides of the validation split.
-        summarizes_labels: Whether the hyperparameters, metrics and initial bias follow from the label frequencies.
+        summarizes_labels: Whether the label frequencies determine the hyperparameters, metrics and initial bias.
         transforms_targets: Whether targets with heavy tails are scaled robustly.
         embeds_rare_codes: Whether a numeric column that is also embedded as a category keeps its rare values in the
             vocabulary, provided that it has few of them.
         counts_distinct_ids: Whether sparse updates are chosen from the distinct ids of a batch instead of its rows.
         reduces_jpegs: Whether a JPEG file with at least twice the needed resolution is decoded at a reduced size.
-        hashes_sources: Whether the split of images follows from their files instead of the resized pixels.
+        hashes_sources: Whether the validation split hashes the image files instead of the resized pixels.
         weighs_statistics: Whether sample weights count in the scaling and the bins of numbers and targets.
         splits_amounts: Whether strings with several units are also read as a number and the text around that number.
         forgives_guesses: Whether a string that cannot be parsed as its column's inferred kind is missing instead of
@@ -34,14 +34,14 @@ class ReadingOptions(NamedTuple):
             checked, and images are not cropped for regression.
         crops_after_resizing: Whether a whole image is resized before its center is cropped, as in torchvision.
             Resizing only the center is faster.
-        detects_text: Whether text and sparse vector columns are found.
+        detects_text: Whether columns of free text and of sparse vectors are detected.
         caps_holdout: Whether the default validation share shrinks on large data.
         finds_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
         reads_contents: Whether inference inspects the values in lists, and not only the column types.
         follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
-        reviews_guesses: Whether columns that resemble token ids, prices or tags are checked before they are read so.
+        reviews_guesses: Whether columns that resemble token ids, prices or tags are verified before being read as such.
         groups_copies: Whether true duplicates in a table stay on one side of the validation split.
         applies_decoder: Whether `predict` applies the decoder of a custom task, as `transform` does.
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.

@@ -56,7 +56,7 @@ class RowCost:
 
     @property
     def short_chars(self) -> int:
-        """The cost in characters of the row that takes `operations`."""
+        """The cost in characters of a row with short texts, which is the row that `operations` describes."""
         return self.fixed_chars + TOKEN_CHARS * SHORT_TEXT_TOKENS
 
     def estimate_operations(self, rows: int, chars: float) -> float:
@@ -67,7 +67,10 @@ class RowCost:
         return self.operations * (chars / self.short_chars if self.text_chars else rows)
 
     def count_short_rows(self, rows: int, chars: float) -> float:
-        """Return the row count by which work is divided and kept. A long recording counts as many short ones."""
+        """Return the number of short rows that `rows` rows with a total cost of `chars` are equivalent to.
+
+        A long recording counts as many short ones. For data other than audio, the result is `rows`.
+        """
         return max(rows, chars / self.short_chars) if self.is_audio else rows
 
     def rename(self, sources: Mapping[str, str]) -> RowCost:
@@ -101,7 +104,7 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
 
 
 def _weigh_recordings(operations: float, kinds: Mapping[str, PretrainedKind]) -> RowCost:
-    """Build the `RowCost` of columns of recordings, from the `operations` of a whole window."""
+    """Build the `RowCost` of audio columns, given the `operations` for one 30-second window."""
     transcribes = any(isinstance(kind, Speech) for kind in kinds.values())
     limits = {
         name: WINDOW_CHARS if kind.is_fine_tuned and not transcribes else math.inf for name, kind in kinds.items()

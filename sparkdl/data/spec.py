@@ -95,7 +95,7 @@ class DataSpec:
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
-            dict is short for these `arguments` and all their columns.
+            dict sets `arguments`, and all columns in the dict become the features.
         label: Target column, or several. Required for training and evaluation, unless the task needs none.
         label_tasks: For the task "multitask", maps label columns to "classification" or "regression". `fit` infers the
             task of each label that is not listed.
@@ -110,7 +110,7 @@ class DataSpec:
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "tagging",
             "text_pairs", "generation", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It
             selects the default loss. If a loss implies a task, that task overrides "classification" and "regression".
-            A dict is short for "multitask" with these `label_tasks`, whose keys are also the default `label`.
+            A dict selects "multitask" and sets `label_tasks`. Its keys are then the default `label`.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -121,7 +121,7 @@ class DataSpec:
         lenient: Features in which a value that cannot be read is missing, with a warning, instead of making its row
             invalid. `fit` adds the columns whose kind it has guessed.
         entries: Names for the elements of vector or array columns, to be used in `features` and `columns`.
-        arguments: The column or the group of columns for an argument of a PyTorch module's `forward`, by its name. The
+        arguments: Maps each argument name of a PyTorch module's `forward` to a column or a group of columns. The
             columns of a group must follow each other in `features`.
         missing: Strings that mean a missing value in tabular features and labels. Surrounding whitespace is ignored.
         weight: Sample weight column.
@@ -137,8 +137,9 @@ class DataSpec:
             `fit` recognizes both.
         resize: How images are fitted to `shape`. "stretch" scales each axis, "crop" scales uniformly and crops the
             center, and "none" rejects other sizes.
-        crop_fraction: Share of each side that is kept of a resized image. By default it is 1, or 0.875 for a classifier
-            that trains with `RandomResizedCrop`, which is a resize to 256 pixels and a center crop of 224.
+        crop_fraction: Fraction of each side of a resized image that the center crop keeps. Defaults to 1, or to 0.875
+            for a classifier that trains with `RandomResizedCrop`. 0.875 corresponds to resizing to 256 pixels and
+            cropping to 224.
         channels: Convert images to 1, 3 or 4 channels.
         pixel_range: The values that become black and white in image files of more than 8 bits, such as (0, 4095).
             `fit` chooses it from a sample, except for a pretrained encoder.
@@ -149,10 +150,12 @@ class DataSpec:
         dtype: Training dtype. Integers are stored exactly and converted per batch.
         valid_fraction: Fraction of rows, or of keys, held out for validation.
         valid_column: Boolean column that is true for validation rows.
-        valid_time: Column of dates, timestamps or numbers that orders the rows. The latest `valid_fraction` of them, by
-            default 15 %, validate a first model. A second model then trains on all rows, and is returned.
+        valid_time: Column of dates, timestamps or numbers that orders the rows. A first model is validated on the
+            latest `valid_fraction` of the rows, by default 15 %. A second model then trains on all rows, and is
+            returned.
         valid_gap: The time until a row's label is known: in days, or in the unit of a numeric `valid_time`. The first
-            model leaves out the rows of this period before the validation rows. It is the default `lake.label_delay`.
+            model of a `valid_time` split does not train on the rows within this time before the validation rows. The
+            value is also the default of `lake.label_delay`.
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
             gets inputs of unit scale.
         standardize: After scaling, subtract the training mean and divide by the standard deviation.
@@ -175,7 +178,7 @@ class DataSpec:
             "tabular" model uses 10.
         target_statistics: Give the network the mean label and the row count of each value in categorical columns with
             over 100 values, and of their pairs. By default, the "tabular" model does so if rare values predict the
-            label. Above 100,000 training rows, it chooses the categories, times and combinations that predict it.
+            label. Above 100,000 training rows, that model selects the predictive categories, times and combinations.
         period_statistics: Whether the target statistics of a large table may describe single hours, days or weeks,
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
@@ -675,7 +678,7 @@ def decode_like_torchvision(spec: DataSpec) -> DataSpec:
 
 
 def imply_pixel_scale(spec: DataSpec) -> DataSpec:
-    """Return the spec for uint8 images: with `scale` 1/255 if it is omitted and `mean` and `std` are within [0, 1]."""
+    """Return `spec` with `scale` 1/255 for uint8 images, if `scale` is omitted and `mean` and `std` are in [0, 1]."""
     values = (*(spec.mean or ()), *(spec.std or ()))
     is_implied = is_omitted(spec.scale) and values and all(0 <= value <= 1 for value in values)
     return replace(spec, scale=1 / 255) if is_implied else spec

@@ -1,4 +1,4 @@
-"""The permissions of a file or folder, which its replacement takes over."""
+"""File and folder permissions, which are copied to a path's replacement."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ACL_ATTRIBUTES = ("system.posix_acl_access", "system.posix_acl_default")
 
 
 class Access(NamedTuple):
-    """The mode, owner, group and access control list of a path. The last three are in the file system's own form."""
+    """The mode, owner, group and access control list of a path. All but the mode are in the file system's format."""
 
     mode: int
     owner: Any
@@ -20,15 +20,15 @@ class Access(NamedTuple):
     acl: Any
 
     def for_file(self) -> Access:
-        """Return the permissions of a file that replaces this folder."""
+        """Convert a folder's permissions to those of a file that replaces the folder."""
         return self._replace(mode=self.mode & 0o666, acl=None)
 
     def for_folder(self) -> Access:
-        """Return the permissions of a folder that replaces this file. Whoever may read the file may enter it."""
+        """Convert a file's permissions to those of a folder that replaces it. Read access also grants entry."""
         return self._replace(mode=self.mode | (self.mode & 0o444) >> 2, acl=None)
 
     def for_staging(self) -> Access:
-        """Return the permissions of a staging folder for this path, which only the path's writers may enter.
+        """Convert an output's permissions to those of its staging folder, which only the output's writers may enter.
 
         Executors that run under another account write through the group's or the others' permissions.
         """
@@ -38,7 +38,7 @@ class Access(NamedTuple):
 
 @runtime_checkable
 class HasAccess(Protocol):
-    """A file system whose paths have permissions, and can be mounted. Object stores have neither."""
+    """Protocol for file systems that have permissions and mount points. Object stores have neither."""
 
     def read_access(self, path: str) -> Access:
         """Return the permissions of a file or folder."""
@@ -57,7 +57,7 @@ def copy_access(files: object, source: str, target: str) -> None:
 
 
 def intersect(files: Sequence[Access], folders: Iterable[Access]) -> Access:
-    """Return permissions that admit only those who could read all of these files, and enter all of these folders."""
+    """Return permissions that admit only the accounts that can read all `files` and enter all `folders`."""
     first = files[0]
     mode = first.mode
     for access in (*files, *(folder._replace(mode=(folder.mode & 0o111) * 7) for folder in folders)):

@@ -56,12 +56,12 @@ class Staging:
 
     @property
     def draft(self) -> str:
-        """Where the writer puts the new file or folder."""
+        """The path at which the writer puts the new file or folder."""
         return f"{self.folder}/new"
 
     @property
     def backup(self) -> str:
-        """Where the replaced files are during the commit."""
+        """The path that holds the replaced files during the commit."""
         return f"{self.folder}/old"
 
     def has_intent(self) -> bool:
@@ -149,7 +149,7 @@ class Staging:
             self._undo(is_late=True)
 
     def _list_within(self, scopes: Sequence[str], list_files: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
-        """Describe the files in `scopes` with one listing, of their common folder."""
+        """Return the entries of `list_files` that are within `scopes`. Only the scopes' common folder is listed."""
         common = posixpath.commonpath(scopes)
         found = list_files(_join(self.path, common))
         return _select({_join(common, name): file for name, file in found.items()}, scopes)
@@ -223,7 +223,7 @@ class Staging:
             self.files.rename(_join(source, name), _join(target, name))
 
     def _undo(self, *, is_late: bool) -> None:
-        """Remove the new files, and put the old ones back. `is_late` says that the commit was another job's."""
+        """Remove the new files and restore the old ones. `is_late` is true when undoing a stopped job's commit."""
         if self._read_record(INTENT).get("is_mounted"):
             if not any(self._is_prefix(self.path, whole) for whole in (self.draft, self.backup)):
                 raise self._build_restore_error("")
@@ -251,7 +251,7 @@ class Staging:
                 self.files.delete(_join(self.path, folder))
 
     def _restore(self, name: str, is_late: bool) -> None:
-        """Move a path back from the backup, and keep whatever another writer has put there."""
+        """Restore a path from the backup, without overwriting files that another writer has put there."""
         saved, target = _join(self.backup, name), _join(self.path, name)
         if not self.files.exists(saved):
             return
@@ -306,7 +306,7 @@ class Staging:
         self.files.write_bytes(f"{self.folder}/{name}", json.dumps(record).encode())
 
     def _read_record(self, name: str) -> dict[str, Any]:
-        """Read a record of the running commit. It is empty if its step has not begun, or if the commit has ended."""
+        """Read `intent.json` or `added.json`. Return {} if the file is not written yet, or the commit has ended."""
         with suppress(FileNotFoundError, ValueError):  # a mount without rename may hold a part of the record
             if self.has_intent():
                 return dict(json.loads(self.files.read_bytes(f"{self.folder}/{name}")))
@@ -345,6 +345,9 @@ def _select(files: Mapping[str, Any], scopes: Sequence[str]) -> dict[str, Any]:
 
 
 def _group(names: Iterable[str], fixed: Collection[str], last: Collection[str]) -> list[str]:
-    """Return the fewest paths to move that cover the files `names` and are not `fixed`. Those in `last` come last."""
+    """Return the fewest files and folders to move that contain all files `names`, without moving a `fixed` folder.
+
+    Paths with a component in `last` are sorted to the end.
+    """
     paths = {next(path for path in (*_list_parents(name), name) if path not in fixed) for name in names}
     return sorted(paths, key=lambda path: (not set(path.split("/")).isdisjoint(last), path))

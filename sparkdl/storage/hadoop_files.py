@@ -265,9 +265,10 @@ class HadoopFiles:
             self._rename(self.get_filesystem(source), source, target)
 
     def _require_existing(self, path: str) -> None:
-        """Raise PathNotFoundError without a Java exception, which PySpark takes dozens of class lookups to classify.
+        """Raise PathNotFoundError if `path` does not exist.
 
-        An object store is not asked, because it bills each request and may permit listings only.
+        This avoids a Java exception, which PySpark needs dozens of class lookups to classify. Object stores are not
+        checked, because they bill each request and may permit only listings.
         """
         if self.scheme(path) not in OBJECT_SCHEMES and not self.exists(path):
             raise files.PathNotFoundError(errno.ENOENT, "No such file or folder", redact_text(path))

@@ -106,7 +106,11 @@ class StoreSettings:
 
 
 def read_active_settings(url: str, explicit: Collection[str] = (), spark: Any = None) -> StoreSettings:
-    """Translate the settings of `spark`, of the running classic session, or of a command that starts no session."""
+    """Translate the active Hadoop settings for the bucket of `url`.
+
+    They come from `spark` or else the running classic session. Without a session, the settings that the current
+    command has applied are used.
+    """
     if (spark := spark if hasattr(spark, "_jvm") else find_classic_session()) is not None:
         return read_store_settings(spark, url, explicit)
     return translate_store_settings(url, get_applied_hadoop_settings(), explicit)

@@ -148,11 +148,11 @@ def publish_folder(
 
 @contextmanager
 def replace_rows(files: Files, path: str, pinned: Mapping[str, FileInfo]) -> Iterator[str]:
-    """Yield the path at which to write a file or folder of rows. It replaces `path` if the block succeeds.
+    """Yield a temporary path for writing a data file or folder, which replaces `path` if the block succeeds.
 
     Raises:
         ConfigError: If another job is writing to `path`.
-        ConflictError: If `path` no longer has exactly the files `pinned`.
+        ConflictError: If the files at `path` differ from the earlier listing `pinned`.
     """
     with stage_output(files, path) as staging:
         yield get_draft_url(staging, path)

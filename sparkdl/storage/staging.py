@@ -1,8 +1,8 @@
-"""Staging folders: where they are, who holds them, and how those of stopped jobs are cleaned up.
+"""Creation, locking and cleanup of the staging folders in which outputs are written before they are committed.
 
 An output `out` is staged in `.out.staging-ID` beside it, under the lock `.out.lock`. If `out` must stay in place, it is
-staged in `out/.sparkdl.staging-ID`, under `out/.sparkdl.lock`. Jobs that write other partitions share that lock, and
-hold it only to commit. Until then, each has a lock on its staging folder.
+staged in `out/.sparkdl.staging-ID`, under `out/.sparkdl.lock`. Jobs that write different partitions share that lock,
+and hold it only to commit. Until then, each job holds a lock on its own staging folder.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def lock_for_commit(staging: Staging) -> Iterator[None]:
 
 
 def lock_path(files: Files, path: str) -> Lock:
-    """Return the lock beside an output, for a writer that needs no staging folder. It waits for other jobs."""
+    """Return the lock of an output, for a writer without a staging folder. Acquiring it waits for other jobs."""
     return _lock_output(_name_staging(files, path, *_split_output(path)), PATIENCE_S)
 
 
@@ -80,10 +80,10 @@ def get_draft_url(staging: Staging, path: str) -> str:
 
 
 def recover(files: Files, path: str) -> None:
-    """Finish or undo a stopped commit to `path` or to its folder, so that a reader finds all of its rows.
+    """Finish or undo an interrupted commit to `path` or to its parent folder, so that a reader finds all rows.
 
     Raises:
-        ConflictError: If this account may not do that, or a file that must be restored has been written again since.
+        ConflictError: If this account lacks the permissions, or a file that must be restored has been rewritten.
     """
     for staging in list_stagings(files, path):
         if staging.may_have_intent():

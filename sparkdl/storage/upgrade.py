@@ -137,7 +137,7 @@ def check_format_version(
 
 
 def convert_defaults_version(version: int | None) -> dict[str, Any]:
-    """Return the `ReadingOptions` fields that a `data.defaults_version` sets to other values than today's defaults."""
+    """Return the `ReadingOptions` fields whose values for a `data.defaults_version` differ from the defaults."""
     version = version or LAST_VERSION
     options: dict[str, Any] = {
         name: False for since in READING_SINCE if since > version for name in READING_SINCE[since]
@@ -157,7 +157,10 @@ def warn_of_obsolete_keys(spec: Any) -> None:
 
 
 def upgrade_toml(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Upgrade the only renamed key that `to_toml()` has written: that of a searched strategy, in 0.2.0."""
+    """Return a parsed TOML configuration with the current key names in its [strategy] section.
+
+    No other section needs this: `to_toml()` wrote a since renamed key only for a tuned strategy, in 0.2.0.
+    """
     return {**config, **_upgrade_config({"strategy": config["strategy"]})} if "strategy" in config else dict(config)
 
 
@@ -184,9 +187,10 @@ def upgrade_run_settings(before: dict[str, Any], now: Mapping[str, Any]) -> None
 
 
 def upgrade_metrics(model: Mapping[str, Any], history: list[Any], classes: int) -> tuple[dict[str, Any], list[Any]]:
-    """Keep the meaning of a model's "f1", "precision" and "recall", which were macro averages up to 0.9.0.
+    """Upgrade a stored model's "f1", "precision" and "recall" metrics, which were macro averages up to 0.9.0.
 
-    For two `classes` they are renamed, as in "f1_macro", also in the history, the verdict and the settings.
+    Return the model record and its history. If `classes` is 2, the metrics are renamed, as in "f1_macro", also in the
+    history, the verdict and the settings.
     """
     recorded = {key.removeprefix("val_") for epoch in history for key in epoch}
     old = _list_plain_macro_averages(model["metrics"], "kind", recorded)
@@ -201,7 +205,7 @@ def upgrade_metrics(model: Mapping[str, Any], history: list[Any], classes: int) 
 
 
 def upgrade_evaluation(record: dict[str, Any]) -> dict[str, Any]:
-    """Rename "f1", "precision" or "recall" in a stored promotion verdict to its macro average, as meant up to 0.9.0."""
+    """Append "_macro" to "f1", "precision" or "recall" in a stored evaluation. Up to 0.9.0 they were macro averages."""
     if (record.get("evaluation") or {}).get("metric") not in AVERAGED_METRICS:
         return record
     if "config" in record:  # a version, after which the registry's configuration keeps its meaning
@@ -217,7 +221,7 @@ def _list_plain_macro_averages(metrics: list[Any], tag: str, recorded: Collectio
 
 
 def _mark_macro(value: Any, names: Collection[str], is_metric: bool = False) -> Any:
-    """Copy a record, and append "_macro" to the metric `names` in those parts that are about metrics."""
+    """Return a copy of a JSON value, with "_macro" appended to the metric `names` wherever they refer to a metric."""
     if isinstance(value, list):
         return [_mark_macro(item, names, is_metric) for item in value]
     if isinstance(value, dict) and "average" not in value:
@@ -244,7 +248,7 @@ def iter_unstored_identities(identity: str) -> Iterator[str]:
 
 
 def _list_stored_reading(version: int | None) -> dict[str, Any]:
-    """Return the `ReadingOptions` fields that differ from today's for a record with this `data.defaults_version`."""
+    """Return the non-default `ReadingOptions` fields of a record that was stored with this `data.defaults_version`."""
     return convert_defaults_version(version) | dict.fromkeys(LATER_READING, False)
 
 
@@ -268,7 +272,7 @@ def _upgrade_model(model: dict[str, Any]) -> dict[str, Any]:
 
 
 def _mark_custom_kinds(value: Any) -> Any:
-    """Copy a layer or loss of the first release, and write its custom kinds as ":kind", a class of any module."""
+    """Copy a layer or loss record of the first release, and prefix its custom kinds with ":" to match any module."""
     if isinstance(value, list):
         return [_mark_custom_kinds(item) for item in value]
     if not isinstance(value, dict):
@@ -308,7 +312,7 @@ def _upgrade_data(data: dict[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Upgrade the flattened settings of a run. "run" gets the `RunOptions` that follow from `data.revision`."""
+    """Upgrade a run's flattened settings: rename old keys, and derive the `RunOptions` "run" from `data.revision`."""
     settings = {
         f"{key.partition('.')[0]}.{RENAMED_KEYS[key]}" if key in RENAMED_KEYS else key: stored[key] for key in stored
     }
@@ -371,7 +375,7 @@ def _list_values(about: Mapping[str, Any], version: int) -> dict[str, Any]:
 
 
 def _select_bag_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Select the settings that go into the checksum of a bagged fit's finished networks: those that 0.5.0 had."""
+    """Select the settings for the checksum of a bagged fit's finished networks. Keys added after 0.5.0 are left out."""
     added = ["data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe"]
     added += [
         "data.pixel_range",

@@ -23,7 +23,7 @@ CHUNK_EVENTS = 1 << 18  # per chunk of the result, which bounds the temporary ar
 
 
 def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.ChunkedArray:
-    """Return the list of events of each row. Both arguments are pandas DataFrames or Arrow tables."""
+    """Return the list of events of each row. `row_data` and `event_data` are pandas DataFrames or Arrow tables."""
     rows = _read_columns(row_data, join.time, join.key)
     events = _read_columns(event_data, join.event_time, [*join.event_key, *(join.fields or ())], join.fields is None)
     types = [{name: values.type for name, values in each.items()} for each in (rows, events)]
@@ -120,7 +120,7 @@ def _holds_only_midnights(micros: pa.Array, zone: str) -> bool:
 def _encode_keys(
     join: EventJoin, rows: dict[str, pa.Array], events: dict[str, pa.Array], forms: Sequence[str]
 ) -> Array:
-    """Number the distinct keys of the rows, followed by those of the events. A key with a null gets -1."""
+    """Return an integer key code for each row and then each event. Equal keys share a code, and null keys get -1."""
     codes: Any = None
     for name, event_name, form in zip(join.key, join.event_key, forms, strict=True):
         both = [each if form == "same" else _format_key(each, form) for each in (rows[name], events[event_name])]

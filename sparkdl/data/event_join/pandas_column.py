@@ -6,7 +6,10 @@ import pandas as pd
 
 
 class HistoryDtype(pd.ArrowDtype):  # type: ignore[misc]
-    """Parquet and Arrow files record a dtype as text, and pandas cannot read one that names a nested Arrow type."""
+    """The pandas dtype of a column of event histories: an `ArrowDtype` that prints as "object".
+
+    Parquet and Arrow files record a dtype as text, and pandas cannot read back the name of a nested Arrow type.
+    """
 
     def __str__(self) -> str:
         return "object"
@@ -17,7 +20,7 @@ class HistoryDtype(pd.ArrowDtype):  # type: ignore[misc]
 
 
 class HistoryArray(pd.arrays.ArrowExtensionArray):  # type: ignore[misc]
-    """Lists of structs, whose cells read as lists of dicts."""
+    """An Arrow-backed pandas array of event histories. Each cell reads as a list of dicts."""
 
     @property
     def dtype(self) -> HistoryDtype:

@@ -82,7 +82,7 @@ class EventJoin:
         return name
 
     def choose_clock(self, rows: Types, events: Types) -> tuple[Literal["time", "int64", "double"], float]:
-        """Return the type in which row and event times are compared, and the delay, in microseconds for "time"."""
+        """Return the type in which row and event times are compared, and the delay (in microseconds for "time")."""
         both = rows[self.time], events[self.event_time]
         kinds = [kind for kind in both if not pa.types.is_null(kind)]
         if all(is_text(kind) or pa.types.is_timestamp(kind) or pa.types.is_date(kind) for kind in kinds):

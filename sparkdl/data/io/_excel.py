@@ -44,7 +44,8 @@ class CellTypes(NamedTuple):
 
     Attributes:
         text: Positions of the columns that have only text cells.
-        padded: Positions of the columns in which the last zero of each value such as 1.2340 was appended.
+        padded: Positions of the columns in which the conversion appends a zero to numbers with three decimals, as in
+            1.2340, so that the dot is not read as a thousands separator.
         uncalculated: Positions of the columns in which many formulas have no result.
     """
 
@@ -112,7 +113,7 @@ def _choose_sheet(first_rows: list[list[Any]], heights: Mapping[str, int], name:
 
 
 def _require_distinct_sheets(heads: Mapping[str, list[list[Any]]], name: str) -> None:
-    """Raise DataError if the first rows of another sheet have the header of the first sheet."""
+    """Raise DataError if the first sheet's header also occurs in the first rows of another sheet."""
     first, *others = heads
     filled = {title: [{str(c).strip().lower() for c in row} - {""} for row in rows] for title, rows in heads.items()}
     fullest = max(map(len, filled[first]))
@@ -149,9 +150,9 @@ def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str)
 
 
 def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange]) -> None:
-    """Copy the value of each merged range to its further rows and named columns, in place.
+    """Copy the value of each merged cell range to its other rows, and to its other columns that have a name, in place.
 
-    A name that spans a header of several rows is not copied, because it would be read as a value of its column.
+    A column name that spans several header rows is not copied, because it would be read as a value of its column.
     """
     if not ranges:
         return
@@ -184,7 +185,10 @@ def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange]) -> No
 
 
 def _join_header_rows(upper: list[Any], lower: list[Any], body: list[list[Any]], groups: Sequence[slice]) -> bool:
-    """Move all names to the `lower` row, in place, if it names the columns of the `groups`. Return whether it does."""
+    """Merge a two-row header into the `lower` row, in place, and return whether the rows were merged.
+
+    They are merged only if `lower` names every column of `groups`, which are the merged ranges of the `upper` row.
+    """
     has_names = all(isinstance(cell, str) for cell in lower) and all("" not in lower[group] for group in groups)
     has_numbers = any(not isinstance(cell, str) for row in body[:HEAD_ROWS] for cell in row)
     if not (has_names and (has_numbers or "" in lower)):

@@ -23,7 +23,11 @@ MIN_TERMS = 5  # of sums without a name. Fewer may add up by chance.
 
 
 def split_off_totals(batches: Iterable[pa.RecordBatch], totals: list[str], at_start: bool) -> Iterator[pa.RecordBatch]:
-    """Yield a file's last batches without their rows of totals. Append the `join_cells` of those rows to `totals`."""
+    """Yield the batches at the end of a file without their total rows, subtotal rows and footnotes.
+
+    The removed rows are appended to `totals`, in the form that `join_cells` returns. `at_start` says whether the
+    batches begin with the file's first row.
+    """
     tail: list[pa.RecordBatch] = []
     for batch in filter(len, batches):
         tail.append(batch)
@@ -49,12 +53,12 @@ def split_off_totals(batches: Iterable[pa.RecordBatch], totals: list[str], at_st
 
 
 def join_cells(rows: pa.Table) -> pa.ChunkedArray:
-    """Return one string for each row of text cells, by which equal rows are recognized."""
+    """Join the text cells of each row into one string, which serves as a key for comparing rows."""
     return pc.binary_join_element_wise(*rows.columns, "\x1f", null_handling="replace")
 
 
 def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
-    """Return the rows with a name such as "North Total", provided that each sums the rows since the previous one."""
+    """Return the indices of subtotal rows, such as "North Total". Each must sum the rows since the last subtotal."""
     distinct = names.unique()
     matches = distinct.filter(pc.match_substring_regex(distinct, SUBTOTAL))
     ends = pc.indices_nonzero(pc.is_in(names, matches)).to_pylist()
@@ -78,7 +82,8 @@ def _find_subtotals(rows: pa.Table, names: pa.ChunkedArray) -> list[int]:
 def _ends_with_totals(rows: pa.Table, is_whole_file: bool) -> bool:
     """Return whether the last row of a table is a row of totals.
 
-    It is one if it has a name such as "Total" and a column sum or an empty cell, or only column sums and empty cells.
+    A row with a name such as "Total" needs a column sum or an empty cell. A row without such a name must consist of
+    column sums and empty cells.
     """
     filled = [column for column in rows.columns if column[-1].is_valid]
     has_gap = len(rows) > 2 and any(c.null_count == 1 and not c[-1].is_valid for c in rows.columns)
@@ -93,7 +98,7 @@ def _ends_with_totals(rows: pa.Table, is_whole_file: bool) -> bool:
 
 
 def _ends_with_sum(column: pa.ChunkedArray, is_whole_file: bool, min_terms: int) -> bool:
-    """Return whether the last number is the sum of the others, or exceeds it if earlier rows are unknown."""
+    """Return whether a column's last number is the sum of the others. Without `is_whole_file`, it may be larger."""
     if not re.search(r"\d", column[-1].as_py()):
         return False
     texts = pc.utf8_trim(column.combine_chunks(), " $€£¥\xa0")

@@ -82,12 +82,12 @@ class CopyTarget:
 
     Attributes:
         format: Format of the output, such as "csv".
-        partition_by: Its partition columns.
+        partition_by: Partition columns of the output.
         text_columns: The columns that an existing output stores as strings, in lower case.
-        typed_columns: The columns that it stores with another type, in lower case.
-        integer_folders: Its partition columns whose folders have plain integers so far, in lower case.
+        typed_columns: The columns that an existing output stores with another type, in lower case.
+        integer_folders: The partition columns whose existing folder names all hold plain integers, in lower case.
         replaces_input: Whether the output takes the place of the input, and is then the only copy of its content.
-        kept: The input columns that it gets, if not all.
+        kept: The input columns to copy to the output. None means all.
     """
 
     format: str

@@ -144,7 +144,7 @@ def _find_header(rows: Sequence[Row], expected_names: set[str]) -> int:
 
 
 def _starts_with_units(data_rows: Sequence[list[str]]) -> bool:
-    """Return whether the first row has units, such as "kg", or further names in the columns that hold numbers."""
+    """Return whether the first data row holds units, such as "kg", or a second header above the numeric columns."""
 
     def is_number(cell: str) -> bool:
         return re.match(NUMBER, cell.strip().replace(",", "")) is not None

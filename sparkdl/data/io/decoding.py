@@ -52,7 +52,7 @@ class TextFileLayout:
         header: The fields of the header, if they differ from `names`.
         has_byte_order_mark: Whether the file starts with the UTF-8 byte-order mark.
         has_crlf: Whether the first row ends with CRLF.
-        totals: The joined cells of its rows of totals and their footnotes, which are skipped.
+        totals: The file's total rows and footnotes, which are skipped. Each is one string from `join_cells`.
     """
 
     encoding: str | None = None
@@ -86,7 +86,7 @@ class TextParserState:
         warnings: Messages for the driver to log.
         uses_fallback_encoding: Whether any text was not valid UTF-8.
         has_quotes: Whether the quote character occurs.
-        has_quoted_fields: Whether it encloses any field.
+        has_quoted_fields: Whether any field is enclosed in quotes.
         long_numbers: The paths of the JSON fields with integers that a double may round. Only for scoring in place.
     """
 

@@ -43,7 +43,7 @@ def iter_numbers(values: pa.Array, path: str) -> Iterator[tuple[str, pa.Array]]:
 
 
 def has_long_integers(numbers: pa.Array) -> bool:
-    """Return whether any number is, or may have been, a 64-bit integer that a double cannot tell from the next."""
+    """Return whether any number has a magnitude from 2**53 to 2**64, where a double may round a 64-bit integer."""
     sizes = np.abs(np.asarray(numbers.drop_null(), np.float64))
     return bool(((sizes >= MAX_EXACT_INTEGER) & (sizes <= 2.0**64)).any())
 
@@ -54,7 +54,11 @@ def describe_dialect(
     options: ReaderOptions,
     columns: Collection[str],
 ) -> dict[str, Any]:
-    """Return the "writer" options that give the syntax of CSV files, and the "header" field of each renamed column.
+    """Describe the dialect of CSV files, so that their rows can be written back in the same syntax.
+
+    Returns:
+        A dict with the "writer" options, the original "header" field of each renamed column, and the flags
+        "is_multiline" and "has_unpaired_quotes".
 
     Raises:
         ConfigError: If several columns have the same name in the header.

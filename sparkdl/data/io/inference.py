@@ -131,8 +131,8 @@ class TypeInference:
         label: Name of the label column.
         missing: Missing-value markers in addition to the built-in ones.
         normalizes_label: Whether string labels are trimmed and normalized, as suits class names.
-        doubts_dots: Whether values such as "1.250" need further evidence to be read as decimals, in a column with
-            `THOUSANDS_SIGNS`.
+        doubts_dots: Whether a value such as "1.250" needs further evidence to be read as a decimal if its column also
+            has values such as "900", which suggest that the dot separates thousands.
     """
 
     options: ReaderOptions

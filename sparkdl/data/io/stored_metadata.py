@@ -21,7 +21,7 @@ def select_own_metadata(schema: pa.Schema) -> dict[bytes, bytes]:
 
 
 def list_index_levels(schema: pa.Schema, count_rows: Callable[[], int]) -> dict[str, dict[str, Any] | None]:
-    """Map the column name of each level of a pandas index to its description as a range, or to None if it is stored."""
+    """Map the column name of each pandas index level to its RangeIndex metadata, or to None if the file stores it."""
     levels = (schema.pandas_metadata or {}).get("index_columns", [])
     if not levels or not isinstance(levels[0], dict):
         return dict.fromkeys(levels)
@@ -38,7 +38,9 @@ def is_row_number(level: dict[str, Any] | None) -> bool:
 
 
 def merge_metadata(schemas: Sequence[pa.Schema], index: Sequence[str], retyped: Collection[str]) -> dict[bytes, bytes]:
-    """Return the metadata of one file with the rows of all, given its `index` columns and those with a new type.
+    """Merge the schema metadata of several files, for one output file that holds all their rows.
+
+    `index` names the columns of the pandas index, and `retyped` the columns whose type has changed.
 
     Raises:
         ConfigError: If the files have different values under one key.

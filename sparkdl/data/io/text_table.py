@@ -285,7 +285,7 @@ class CsvJsonReader:
         profiles: Mapping[str, ColumnTypeCandidates],
         long_numbers: Collection[str],
     ) -> None:
-        """Raise ConfigError if a column's JSON values would not be written with the types that they have."""
+        """Raise ConfigError if writing the rows back would change the JSON type or the digits of a column's values."""
         assert self._copies is not None
         if self._copies.format == "csv":
             self._copies.require_column_types(self.format)

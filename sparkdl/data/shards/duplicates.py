@@ -62,7 +62,7 @@ class DuplicateRowTrainValidSplitter:
     vary too much for chance matches, up to MAX_COPIES identical rows stay together, because splitting them would leak
     their label.
 
-    Only here are all copies of a row together and numbered, so the training rows are also sampled here.
+    This class also samples the training rows, because no other stage sees all copies of a row together and numbered.
 
     Attributes:
         stats: Corrections to the training statistics for the rows that were moved, and the samples.

@@ -273,7 +273,10 @@ class _ShardFormatConverter:
         return self._build_output_batch(keys, np.ascontiguousarray(x), y, w, is_later[kept])
 
     def _find_later_rows(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> tuple[Array, Array]:
-        """Return masks (N,) of the rows after the cutoff of `valid_time` and in its gap. Rows without a time train."""
+        """Return masks (N,) of the rows after the `valid_time` cutoff, and of the rows within `valid_gap` before it.
+
+        Rows without a time are in neither mask, so they are training rows.
+        """
         spec = self.spec
         if spec.valid_time is None or spec.valid_cutoff is None:
             return np.zeros(batch.num_rows, bool), np.zeros(batch.num_rows, bool)

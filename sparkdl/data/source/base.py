@@ -144,11 +144,11 @@ class Source(ABC):
 
     @abstractmethod
     def tally(self, names: Sequence[str], count: Tally, schema: str, purpose: str, most: int = 0) -> list[Any]:
-        """Apply `count` to all rows of the named columns, and return its rows of (key, key, count).
+        """Apply the function `count` to the named columns of all rows, and return the (key, key, count) rows it yields.
 
         On Spark, each partition is counted separately, and the counts of equal keys are summed. `schema` declares the
-        three columns in DDL, and `purpose` names the job. If `most` is set, `count` must yield only that many rows,
-        those with the smallest first keys, and the sum keeps as many.
+        three columns in DDL, and `purpose` names the job. If `most` is set, `count` must yield only the `most` rows
+        with the smallest first keys, and the summed result is limited in the same way.
         """
 
     @abstractmethod

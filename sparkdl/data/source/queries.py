@@ -25,7 +25,7 @@ def read_vectors(source: Source, name: str, count: int = VECTOR_ROWS) -> pa.Arra
 
 
 def list_vectors(source: Source, names: Sequence[str], min_size: int = 0) -> list[str]:
-    """List the named columns that hold Spark ML vectors, except those whose ML attributes declare a smaller size."""
+    """List the named columns that hold Spark ML vectors, unless their ML attributes declare a size below `min_size`."""
     vectors = (field.name for field in source.get_fields(names) if is_ml_vector_type(get_logical_type(field.type)))
     return [name for name in vectors if not 0 < count_declared_entries(source.rows, name) < min_size]
 
@@ -38,7 +38,7 @@ def detect_sparse_vectors(source: Source, names: Sequence[str]) -> dict[str, Spa
 
 
 def examine_columns(source: Source, units: Mapping[str, str], missing: Sequence[str]) -> dict[str, Findings]:
-    """Check which number and time formats parse all rows of string columns. `units` has each one's unit, or ""."""
+    """Count the number and time formats that parse each string column. `units` maps each column to its unit, or ""."""
     findings: dict[str, Findings] = {name: Counter() for name in units}
     count = partial(_count_findings, units, missing)
     schema = "name string, finding array<string>, count long"

@@ -1,9 +1,11 @@
-"""The join on Spark, as one lazy query. It reads each input once, apart from a search for an event's time of day.
+"""The point-in-time join of events to rows on Spark, as one lazy query.
+
+Each input is read once, apart from a check whether any event time is not at midnight.
 
 A join on the key would pair each row with all events of its key. Instead, the events of a key are sorted and cut into
 blocks of `latest`, and each block is prefixed with its predecessor. Rows and blocks are then sorted together, and a row
-takes the last block that starts before its time. Those two blocks contain its history. A task thus holds O(`latest`)
-events besides Spark's sorts, which spill to disk.
+takes the last block that starts before its time. That block and its predecessor contain the row's history. A task thus
+holds O(`latest`) events besides Spark's sorts, which spill to disk.
 """
 
 from __future__ import annotations
@@ -99,7 +101,10 @@ def _build_blocks(events: DataFrame, keys: Sequence[str], fields: Sequence[str],
 
 
 def _match(df: DataFrame, names: Sequence[str], reads_all: bool = False) -> tuple[DataFrame, dict[str, pa.DataType]]:
-    """Rename `df`'s columns to their spelling in `names`. Return it and their Arrow types, or all with `reads_all`."""
+    """Rename the columns of `df` to their spelling in `names`.
+
+    Return the DataFrame and the Arrow types of the named columns, or of all columns if `reads_all` is true.
+    """
     df = match_columns(df, names)
     names = [*names, *(name for name in df.columns if reads_all and name not in names)]
     require_columns_exactly_once(names, df.columns)

@@ -198,7 +198,7 @@ def _join_labels(
 
 
 def _load_hidden_files(spark: SparkSession, paths: Sequence[str]) -> DataFrame:
-    """Read files that Spark's sources skip, such as _DSC0001.JPG. The executors open them, as workers open paths."""
+    """Read files that Spark's data sources skip, such as _DSC0001.JPG, with `open_filesystem` on the executors."""
     use_driver_python(spark)
     read = F.udf(lambda path: open_filesystem(path).read_bytes(path), "binary", useArrow=False)
     urls = [path if is_remote(path) else f"file:{path}" for path in paths]

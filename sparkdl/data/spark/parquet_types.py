@@ -118,7 +118,7 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
 
 
 def require_stored_values(rows: DataFrame) -> None:
-    """Raise ConfigError if the rows that Spark has read from Parquet files lack a column, digits or metadata."""
+    """Raise ConfigError if rewriting Parquet files from Spark's `rows` would lose a column, digits or metadata."""
     spark = rows.sparkSession
     paths = sorted(escape_glob(unquote(uri)) for uri in rows.inputFiles())
     columns = {name.lower() for name in rows.columns}

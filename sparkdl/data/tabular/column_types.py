@@ -80,7 +80,7 @@ def kind_from_json(data: Mapping[str, Any]) -> Kind:
 
 
 def drop_default_count(stored: Any) -> Any:
-    """Return a kind's stored form without a `min_count` of the default value, which then counts as omitted."""
+    """Return a serialized column kind without its `min_count` if that equals the default, so it counts as omitted."""
     if not isinstance(stored, Mapping):
         return stored
     default = getattr(KINDS.get(stored.get("kind", "")), "min_count", None)

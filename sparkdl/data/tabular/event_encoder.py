@@ -34,7 +34,10 @@ class EventFields(Protocol):
 
 
 class Scaling(NamedTuple):
-    """Standardizes `asinh((x - center) / width)`, and clips it. `has_gaps` adds a missing-value indicator."""
+    """The scaling of one numeric event field: `asinh((x - center) / width)`, standardized and clipped.
+
+    If `has_gaps` is true, the field has missing values and gets an indicator for them.
+    """
 
     center: float = 0.0
     width: float = 1.0

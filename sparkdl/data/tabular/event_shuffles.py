@@ -1,4 +1,4 @@
-"""Permutation importance for a column that is matched with an event field, whose effect is also in the histories."""
+"""Permutation importance for a column in `Events.matches`, whose values also enter the encoded histories."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from sparkdl.data.tabular.kinds.events import Events
 
 
 def shuffle_matches(preprocess: Any, x: Array, column: str, rng: np.random.Generator) -> None:
-    """Shuffle the event inputs that compare with `column` across all events of encoded rows x (N, width), in place."""
+    """Shuffle the event inputs that are derived from `column`, across all events of encoded rows x, in place.
+
+    x has the shape (N, width). The shuffled inputs are the comparisons of `column` with its matched event fields.
+    """
     for encoder, at in preprocess.iter_slices() if list_event_encoders(preprocess) else ():
         if not isinstance(encoder, EventsFeatureEncoder):
             continue

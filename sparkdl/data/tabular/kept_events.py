@@ -20,7 +20,13 @@ POSITION = "__position"  # a field that follows each event through the sorting a
 
 
 class KeptEvents(NamedTuple):
-    """The M events that a model reads, oldest first in each row: their fields, row indices, and ages or NaN."""
+    """The M events that a model reads from a batch of histories, oldest first within each row.
+
+    Attributes:
+        fields: The original values (M,) of each event field.
+        row: The row index (M,) of each event.
+        ages: The age (M,) of each event, or NaN if it is unknown.
+    """
 
     fields: dict[str, pa.Array]
     row: Array
@@ -28,7 +34,7 @@ class KeptEvents(NamedTuple):
 
 
 def select_events(kind: Events, name: str, rows: pa.RecordBatch, missing: Markers = ()) -> KeptEvents:
-    """Select the events that `kind` keeps of the column `name`. `rows` must also have the kind's time column."""
+    """Select the events that the model reads from the column `name`. `rows` must also have the column `kind.time`."""
     lists = decode_arrow_encodings(rows.column(name))
     fields, row = flatten_events(lists) if is_list(lists.type) else ({}, np.empty(0, int))
     starts = np.searchsorted(row, np.arange(len(rows) + 1))
@@ -43,7 +49,10 @@ def select_events(kind: Events, name: str, rows: pa.RecordBatch, missing: Marker
 def store_events(
     kind: Events, name: str, fields: Mapping[str, pa.Array], starts: Array, rows: pa.RecordBatch, missing: Markers
 ) -> Array:
-    """Serialize the histories (N,) of `rows` with substitute events, given as flat `fields` and offsets (N + 1,)."""
+    """Serialize a history (N,) for each of `rows` from the given events, instead of those in the column `name`.
+
+    `fields` holds the flattened event fields, and `starts` (N + 1,) the offset of each row's events.
+    """
     fields = fields or {POSITION: pa.nulls(starts[-1])}  # a struct without fields has no length
     lists = pa.LargeListArray.from_arrays(starts, pa.StructArray.from_arrays(list(fields.values()), list(fields)))
     others = [decode_arrow_encodings(rows.column(each)) for each in kind.row_columns]

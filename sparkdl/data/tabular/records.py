@@ -78,7 +78,10 @@ def is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
 def read_leniently(
     column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector
 ) -> Any:
-    """Parse a column, and read unparsable values as missing with a warning. If most are, their rows are invalid."""
+    """Parse a column, and read unparsable values as missing with a warning.
+
+    If most values are unparsable, their rows are added to `invalid_rows` instead.
+    """
     problems = InvalidRowCollector(len(values))
     stored = column.kind.read(column, values, missing, problems)
     if problems.bad.sum() > max(MAX_ODD_VALUES, len(values) / 2):

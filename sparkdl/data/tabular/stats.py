@@ -108,10 +108,11 @@ class TableStats:
                 self.times.setdefault(column.name, RowSample(1)).add(priorities[kept], x[f"f{i}"][kept, None] * 1.0)
 
     def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
-        """Update the running means and variances of text and image embeddings from frozen pretrained encoders.
+        """Update the running means and variances of the embeddings from frozen pretrained encoders.
 
-        Also offer the events of histories to their samples.
-        `payloads` holds each row's embeddings as concatenated bytes, and the structured array `x` holds their sizes.
+        For an `Events` column, update the moments of the history lengths and the random sample of events.
+        `payloads` holds each row's embeddings and histories as concatenated bytes, and the structured array `x` holds
+        their sizes.
         """
         for i, vectors in split_row_bytes_by_column(columns, x, payloads).items():
             if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:

@@ -1,14 +1,14 @@
 """Target statistics: the mean label and the number of rows of each value, and of combinations of values.
 
-Each row belongs to a fold, by a hash of its features, so duplicates share one whatever their labels. The sums are kept
-by fold. A row of a fit reads those of the other folds, and a row that is scored reads them all.
+A hash of its features assigns each row to a fold, so duplicate rows share a fold whatever their labels. The label sums
+are kept per fold. A training row gets the statistics of the other folds, and a scored row gets those of all folds.
 
-Values with too few rows have no sums. A saved model adds up the folds with too few rows in fold 0. The rows of a later
-fit may be among those, so they read each other's sums instead.
+Values with too few rows have no sums. A saved model merges a value's folds that have too few rows into fold 0. The rows
+of a later fit may be among the merged rows, so they do not use fold 0, and use the sums of that later fit instead.
 
-The statistics are the last network input. It starts with the row's fold and its keys, the indices of its categories and
-times, scaled down so far that no network notices them. Code that has only encoded rows can thus compute the statistics
-again.
+The statistics are the last network input. That input starts with the row's fold and its keys, which are the indices of
+its categories and times. These are scaled to values too small to affect the network, and allow the statistics to be
+recomputed from encoded rows alone.
 """
 
 from __future__ import annotations
@@ -80,11 +80,11 @@ class _Table(NamedTuple):
     """A lookup table of precomputed target statistics. A cell is one value, or combination of values, in one fold.
 
     Attributes:
-        cells: Index from the key of a fold-0 cell to its position among the K values that have rows.
-        runs: One entry (1 + K,) for unknown values and for each known one. The high bits are its first position in
-            `values`, and the low bits flag the folds in which it has rows.
-        values: Zeros, and for each cell the inputs from all folds, followed by those without each fold that has rows.
-            The latter also leave out fold 0.
+        cells: Maps the key of a value's fold-0 cell to the value's position among the K values that have rows.
+        runs: Bit fields (1 + K,), one for unknown values and one per known value. The high bits are the value's first
+            row in `values`, and the low bits flag the folds in which the value occurs.
+        values: The network inputs. Row 0 is all zeros, for unknown values. Each known value then has one row computed
+            from all folds, and one row per fold in which it occurs, computed without that fold and without fold 0.
     """
 
     cells: CellIndex
@@ -94,9 +94,10 @@ class _Table(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class TargetStatistics:
-    """The label sums of G groups of J keys, and their conversion to network inputs.
+    """The label sums for target encoding, and their conversion to network inputs.
 
-    A label is one number, or the shares of up to 7 classes. Retraining adds each partition to the sums once.
+    Each row has J keys, which are the indices of its categories and times. Labels are summed for G groups of keys. A
+    label is one number, or the shares of up to 7 classes. Retraining adds each partition to the sums once.
     Fine-tuning cannot tell which rows are new, so it keeps the stored sums or the new sums, whichever have more rows.
 
     Attributes:
@@ -105,7 +106,7 @@ class TargetStatistics:
         targets: The encoding of the labels.
         totals: The sums by group, keys and fold.
         times: The keys of time columns, which follow those of the vocabularies.
-        min_rows: The fewest rows of a sum that is saved.
+        min_rows: The minimum number of rows that a sum must have to be saved.
     """
 
     vocabularies: Mapping[str, Vocabulary]

@@ -131,7 +131,7 @@ def load_encoders(spec: DataSpec, *, is_finished: bool = False) -> DataSpec:
 
 
 def add_pixel_ranges(spec: DataSpec, choose_range: Callable[[str], PixelRange | None]) -> DataSpec:
-    """Return a spec whose loaded image encoders, if they have no pixel range, get `choose_range` of their column."""
+    """Return a copy of `spec` in which each image encoder without a pixel range gets `choose_range(column)`."""
     changed = {}
     for name, kind in spec.columns.items():
         if isinstance(kind, Image) and kind.crop_view.pixel_range is None and (span := choose_range(name)):
@@ -168,7 +168,7 @@ def quantize_frozen_encoders(info: DataInfo) -> DataInfo:
 
 
 def set_generation_options(info: DataInfo, options: Mapping[str, Any]) -> DataInfo:
-    """Return the description of a language model's data with other arguments of its `Chat` or `Speech` kind."""
+    """Return a copy of `info` in which `options` replace the generation arguments of the `Chat` or `Speech` column."""
     if not info.spec.has_answers:
         raise ConfigError("with_generation needs a language model; this model generates no text. Call predict.")
     kind = info.spec.columns[info.spec.features[0]]

@@ -71,7 +71,7 @@ class VariableLengthKind(Kind):
     def count_truncated(
         self, name: str, values: Payloads, others: Sequence[Payloads], problems: InvalidRowCollector
     ) -> None:
-        """Add the rows that the network reads only in part to `problems`. `others` are the other serialized columns.
+        """Record in `problems` how many rows are truncated for the network. `others` are the other serialized columns.
 
         :meta private:
         """

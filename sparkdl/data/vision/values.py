@@ -68,13 +68,16 @@ def describe_image_value(value: bytes | str | Mapping[str, Any]) -> str:
 
 
 def unwrap_file(value: Any) -> Any:
-    """Return the content or else the path in a struct {bytes, path}, and any other value as it is."""
+    """Return the bytes of a {bytes, path} struct, or its path if it has no bytes. Return other values unchanged."""
     return value["bytes"] or value["path"] if isinstance(value, Mapping) and "bytes" in value else value
 
 
 @contextmanager
 def open_named_file(path: str, signature: re.Pattern[bytes], refusal: str) -> Iterator[BinaryIO]:
-    """Open a file that begins with `signature`, or raise ValueError. Other content must not reach a message."""
+    """Open a file for reading, if its first bytes match `signature`.
+
+    Otherwise raise ValueError with the message `refusal`, so that no error message quotes an unrelated file's content.
+    """
     if re.match(r"(?i)https?:", path):
         raise InvalidValueError("web addresses are not fetched. Download the files first")
     try:

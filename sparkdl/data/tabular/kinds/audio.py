@@ -40,13 +40,13 @@ class Audio(PretrainedKind):
 
     A struct has the fields "bytes" and "path", or "array" and "sampling_rate". Channels are averaged, and any sampling
     rate is converted. A frozen encoder averages over the whole recording. A fine-tuned one reads the first 30 seconds,
-    and a warning counts the longer recordings. The cost follows the length of the sound.
+    and a warning counts the longer recordings. The computing time grows with the length of the recording.
 
     Args:
         encoder: Hugging Face name or local folder of a Whisper model.
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
-        head: Whether the encoder is the network. A fit sets it.
+        head: Whether the pretrained model is the whole network, instead of one column's encoder. `fit` sets it.
         lora_rank: Rank of the adapters. 0 means 8.
     """
 
@@ -123,7 +123,7 @@ def open_recording(value: Any) -> Iterator[Recording]:
 
 
 def iter_recordings(values: pa.Array, missing: Markers, rows: Iterable[int]) -> Iterator[tuple[int, Any]]:
-    """Yield those of the rows that have a recording, each with its value. Only one value at a time is copied."""
+    """Yield (row index, value) for each of `rows` that has a recording. Only one value is copied at a time."""
     values = trim_and_mask_missing(values, missing) if is_text(values.type) else values
     for row in rows:
         scalar = values[row]
@@ -134,7 +134,7 @@ def iter_recordings(values: pa.Array, missing: Markers, rows: Iterable[int]) -> 
 
 
 def measure_recordings(values: pa.Array) -> Array:
-    """Return the seconds (N,) that the recordings' headers give. A missing or invalid one has 0."""
+    """Return each recording's duration in seconds (N,), read from its header. Missing and invalid ones get 0."""
     seconds = np.zeros(len(values))
     has_files = holds_image_files(values.type) or holds_samples(values.type)
     for row, value in iter_recordings(values, (), range(len(values) * has_files)):

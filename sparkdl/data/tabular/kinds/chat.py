@@ -44,27 +44,28 @@ SECOND_ANSWER = (
 class Chat(GeneratingKind):
     """Prompts as strings, or chats as lists of messages with "role" and "content", for a language model.
 
-    A fit gives this kind to the feature of the task "generation". In training, the label is the answer to the last
-    message, and all messages of the role "assistant" are learned. A prediction replaces a final message of that role.
+    `fit` uses this column kind for the feature of the task "generation". In training, the label is the answer to the
+    last message, and the loss covers all "assistant" messages. In prediction, a final "assistant" message is ignored
+    and generated again.
 
-    A message's content may be a list of text parts. Columns of images or ratings are not read, and a fit rejects labels
-    after chats that already end with an answer. List the columns "system" and "history" in `features` if the data
-    has only one other column of strings, or a column of messages with "role".
+    A message's content may be a list of text parts. Columns of images or ratings are not read. `fit` rejects labels for
+    chats that already end with an answer. If `fit` infers the features and finds a single column of prompts, or of
+    messages with "role", it reads only that column. To add the columns "system" and "history", list them in `features`.
 
-    A template is rejected if its tokens before an answer differ between training and generation. A template that needs
-    a date gets 1 July 2025, also in an export, so that answers are reproducible. Markup that precedes every answer,
-    such as "</think>", is removed from predictions. Tokens follow `tokenizer.json`. For SmolLM2, transformers 5.27
-    deviates from that file where whitespace precedes a digit.
+    The model's chat template is rejected if its tokens before an answer differ between training and generation. A
+    template that needs a date gets 1 July 2025, also in an export, so that answers are reproducible. Markup that
+    precedes every answer, such as "</think>", is removed from predictions. Tokenization follows `tokenizer.json`. For
+    SmolLM2, transformers 5.27 deviates from that file where whitespace precedes a digit.
 
     An encoder-decoder model, such as T5, has no template. It reads a string as it is written, and joins messages by
-    blank lines. Its `max_length` applies to the prompt, which is truncated with a warning. The kind also has the other
-    arguments of `TrainedModel.with_generation`, and such a model's own generation settings fill the omitted ones.
+    blank lines. Its `max_length` applies to the prompt, which is truncated with a warning. For such a model, `Chat`
+    also takes the other arguments of `TrainedModel.with_generation`, which default to the model's generation settings.
 
     Args:
         encoder: Hugging Face name or folder of a language model with a chat template, or of an encoder-decoder model.
         tune: "lora" trains adapters. "full" trains all weights of an encoder-decoder model.
         revision: Branch, tag or commit of the model. Defaults to the latest.
-        head: Always true, because the model is the network.
+        head: Always true, because the pretrained model is the whole network.
         max_length: Maximum number of tokens in a row. Longer rows are counted in a warning, and are neither learned nor
             answered. 0 means the model's limit, up to 8,192, and a fit fails if over 1 % of the rows are longer.
         lora_rank: Rank of the adapters.
@@ -73,11 +74,12 @@ class Chat(GeneratingKind):
         temperature: 0 generates the likeliest token. A positive value divides the logits, and draws among the 50
             likeliest tokens.
         seed: Random seed for sampling with a positive `temperature`.
-        joined: The other features, which a fit sets: a system prompt, a history, or texts that follow the prompt.
-        prompt_format: "text" reads every string as it is written. With "chat", a string may be a literal of a list of
-            messages, or have the template's markup. "auto" lets a fit choose from the first rows. Otherwise it is
-            "chat", except for quoted transcripts: literals that are finished or have unknown roles, outside a column
-            that is named like "messages".
+        joined: The other feature columns that are joined with the prompt: a system prompt, a history, or texts that
+            follow the prompt. `fit` sets it.
+        prompt_format: "text" reads every string as it is written. With "chat", a string may also spell out a list of
+            messages, or contain the template's markup. "auto" lets `fit` choose from the first rows. If no choice was
+            made, "auto" acts like "chat", except that a spelled-out chat that ends with an answer or has unknown roles
+            is read as text. That exception does not apply to a column with a name such as "messages".
     """
 
     tune: Literal["lora", "full"] = "lora"

@@ -52,17 +52,17 @@ class Events(VariableLengthKind):
     the fields and the matches.
 
     Args:
-        time: A time column among the features, at which the row is predicted. Events that may be at or after that time
-            are dropped with a warning. In the other time fields, later times become missing values. If `fit` infers the
-            fields and finds no `age`, it defaults to `data.valid_time`, if that is a feature.
+        time: The feature column with the time at which the row is predicted. Events that may be at or after that time
+            are dropped with a warning. In an event's other time fields, later times become missing values. Defaults to
+            `data.valid_time` if that column is a feature, and `fit` infers the fields and finds no `age`.
         length: Number of latest events to keep.
         numbers: The fields that hold numbers, Booleans or durations.
         categories: The fields that hold strings or integer codes.
         times: The fields that hold times, also as ISO 8601 strings or Unix times. Each becomes an age at `time`, or
             else at the latest event.
-        age: A numeric field with the days since the first of `times`, as `attach_events` adds. Beside Unix times, it
-            has their unit. Events with a negative age are left out with a warning. In the other time fields, times that
-            had not yet come at that age become missing values.
+        age: A numeric field with the event's age in days, as `attach_events` adds it: the time from the first field of
+            `times` to the row's time. If that field holds Unix times, the age is in their unit. Events with a negative
+            age are dropped with a warning. In the other time fields, times after the row's time become missing values.
         matches: Pairs of an event field and a feature column with the same meaning, such as a past and the current
             merchant. The network gets whether the two categories are equal, or the difference of the two numbers.
     """
@@ -255,7 +255,7 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
 
 
 def _count_days(ages: Array, times: pa.Array | None) -> Array:
-    """Convert the events' ages to days. Beside Unix times, they have the unit of those."""
+    """Convert the events' ages to days. If `times` holds Unix times, the ages are given in the same unit as those."""
     if times is None or not is_number(times.type):
         return ages
     unread = InvalidRowCollector(len(times))

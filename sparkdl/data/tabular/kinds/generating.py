@@ -24,7 +24,10 @@ REPLACED_SETTINGS = ("max_new_tokens", "min_new_tokens", "_from_model_config")
 
 @dataclass(frozen=True, kw_only=True)
 class GeneratingKind(PretrainedKind):
-    """Base class of the kinds that have the options of `TrainedModel.with_generation`. None keeps the model's own."""
+    """Base class of the column kinds that generate text. Its fields are the options of `TrainedModel.with_generation`.
+
+    An option that is None keeps the pretrained model's own setting.
+    """
 
     max_new_tokens: int = field(default=OverridableDefaultInt(256), metadata=COUNT)
     temperature: float = OverridableDefaultFloat(0.0)
@@ -62,7 +65,7 @@ class GeneratingKind(PretrainedKind):
         return kind
 
     def build_search(self) -> Any:
-        """Return the `Search` of an encoder-decoder model: its own settings, changed by the options of this kind.
+        """Return an encoder-decoder model's decoding settings as a `Search`. This kind's options override the model's.
 
         :meta private:
         """
@@ -70,7 +73,7 @@ class GeneratingKind(PretrainedKind):
         return self.get_encoder().build_search(**options)
 
     def describe_settings(self) -> dict[str, Any]:
-        """Return the generation_config.json with which transformers follows `build_search`.
+        """Return the contents of a generation_config.json that makes transformers decode as `build_search` specifies.
 
         :meta private:
         """

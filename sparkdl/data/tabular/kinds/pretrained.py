@@ -162,7 +162,8 @@ class Text(PretrainedKind):
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
             default prompt, if it has one. "" adds none.
-        head: Whether the encoder pools as transformers' classifier does. A fit sets it if the model is the network.
+        head: Whether the encoder pools as transformers' classifier does. `fit` sets it if the pretrained model is the
+            whole network, instead of one column's encoder.
         lora_rank: Rank of the adapters. 0 means 8, or 32 in a tagger.
     """
 
@@ -268,7 +269,8 @@ class Image(PretrainedKind):
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
         size: Side length in pixels to which images are resized. 0 means the encoder's own.
-        head: Whether the encoder pools as transformers' classifier does. A fit sets it if the model is the network.
+        head: Whether the encoder pools as transformers' classifier does. `fit` sets it if the pretrained model is the
+            whole network, instead of one column's encoder.
         lora_rank: Rank of the adapters. 0 means 8, or 32 in a tagger.
     """
 

@@ -1,4 +1,4 @@
-"""The column kind of a transcriber: a recording, which training joins with its transcript."""
+"""The column kind of recordings that a speech recognition model transcribes."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ PRESENT = np.float32(1).tobytes()  # the payload of a recording to transcribe, w
 class Speech(Audio, GeneratingKind):
     """Recordings that Whisper transcribes, in the forms that `Audio` takes.
 
-    A fit gives this kind to the feature of the task "generation". A training row lasts at most 30 seconds, and its
-    label is the transcript. The kind also has the other arguments of `TrainedModel.with_generation`.
+    `fit` uses this column kind for the feature of the task "generation". A training recording lasts at most 30 seconds,
+    and its label is the transcript. `Speech` also takes the other arguments of `TrainedModel.with_generation`.
 
     Args:
         encoder: Hugging Face name or folder of a Whisper model.
         tune: "lora" trains small adapters, and "full" all weights.
         revision: Branch, tag or commit of the model. Defaults to the latest.
-        head: Always true, because the model is the network.
+        head: Always true, because the pretrained model is the whole network.
         lora_rank: Rank of the adapters. 0 means 8.
         language: The spoken language, such as "de" or "german", or "auto" to detect that of each recording. Defaults
             to the language in the model's generation settings, or else to "auto".
@@ -71,10 +71,13 @@ class Speech(Audio, GeneratingKind):
         return kind
 
     def build_prompt(self) -> list[int]:
-        """Return the decoder's first tokens. The start token in the place of the language asks for its detection.
+        """Return the token IDs that start Whisper's decoder: the start, language, task and no-timestamps tokens.
+
+        For the language "auto", the start token takes the language's place, which requests language detection.
+        An English-only model has no language and task tokens.
 
         Raises:
-            ConfigError: If the model does not have the language or the task.
+            ConfigError: If the model does not support the language or the task.
 
         :meta private:
         """
@@ -132,7 +135,7 @@ class Speech(Audio, GeneratingKind):
         return Payloads(payloads, windows.identities)
 
     def count_tokens(self, name: str, rows: pa.RecordBatch, labels: pa.RecordBatch) -> Array:
-        """Return each example's transcript tokens, and all its tokens with those of the encoder (N, 2).
+        """Return two token counts (N, 2) per example: of its transcript, and of the transcript plus the encoded audio.
 
         :meta private:
         """
@@ -140,7 +143,7 @@ class Speech(Audio, GeneratingKind):
         return np.column_stack([counts, counts + self._processor.frames // 2])
 
     def draw_examples(self, rng: np.random.Generator, rows: int, tokens: int) -> tuple[Array, Array]:
-        """Return random inputs and targets of examples whose transcripts have this many tokens.
+        """Return random inputs and targets for `rows` examples, each with a transcript of `tokens` tokens.
 
         :meta private:
         """
@@ -150,7 +153,7 @@ class Speech(Audio, GeneratingKind):
         return x, np.tile([tokens, tokens + net.encoder.positions], (rows, 1))
 
     def _tokenize(self, labels: pa.RecordBatch) -> list[Array]:
-        """Return the token IDs of each transcript with the stop token, and none for a missing one."""
+        """Return the token IDs of each transcript, ending with the stop token, or an empty array if it is null."""
         if not labels.num_columns:
             raise ConfigError('A transcriber learns from a column of transcripts; got no label. Pass label="...".')
         texts = decode_arrow_encodings(labels.column(0))

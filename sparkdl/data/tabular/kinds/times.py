@@ -58,8 +58,8 @@ class Time(Kind):
         zone: Time zone to convert to, in any form that Spark accepts. Defaults to the zone of the training data, and is
             saved with the model. Naive timestamps are used as they are.
         trend: Add the time's rank among the training rows, so that years differ. Times outside the training period get
-            the rank of its nearest end, and the "tabular" model marks the later ones. By default, the rank is added
-            unless `parts` is customized.
+            the rank of its nearest end. The "tabular" model can also get an indicator for times after that period. By
+            default, the rank is added unless `parts` is customized.
         format: How strings write the times, besides ISO 8601: "day-first", "month-first", "year-first", or a Java
             pattern such as "dd/MM/yyyy". A final "*", as in "iso*", ignores any text after the time. "serial" reads
             the day numbers of a spreadsheet. It is detected for a column without a declared kind.
