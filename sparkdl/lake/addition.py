@@ -115,7 +115,10 @@ def _hash_addition(config: Config, model: TrainedModel) -> str:
 
 
 def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
-    """Store the model with the partitions and the statistics of a first run that holds out no partition."""
+    """Store the added model as a new version, with the manifest and data statistics of a first retraining run.
+
+    No partition is held out. `digest` is the result of `_hash_addition`.
+    """
     config = run.config
     registry = run.registry
     status = registry.read_status()

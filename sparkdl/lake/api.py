@@ -53,8 +53,8 @@ def retrain(
     - If no held-out row is usable, or the metric is undefined, as is the AUC of one class, the adaptive policy keeps
       the production version. The holdout policy stops the run.
     - After a sudden change, a candidate may gain on the new partitions and lose on the earlier ones. The adaptive
-      policy skips rules 1 and 4 if the gain is at least a quarter of the loss. A large loss, or one against a constant
-      prediction, is excused only if the latest two partitions both show the change.
+      policy skips rules 1 and 4 if the gain is at least a quarter of the loss. A large loss, or a result worse than a
+      constant prediction, is accepted only if the latest two partitions both show the change.
     - For a new class, the adaptive policy skips rule 1 if `evaluation.confidence` is below 0.5. Both policies warn
       until held-out rows prove that the class is learned.
     - If the production version cannot read the rows, the candidate only has to reach `evaluation.floor` and match a
@@ -78,7 +78,8 @@ def retrain(
         ConflictError: If another writer has replaced or removed data that the run has read. Repeat the call.
         ConfigError: If the configuration is invalid or another run holds the registry's lock.
         TrainingError: If training fails.
-        IncompleteError: If the run has finished, but `registry.mlflow` was not updated. Its `result` is the run's.
+        IncompleteError: If the run has finished, but `registry.mlflow` was not updated. The error's `result` holds the
+            run's result.
 
     Example:
         >>> import pyarrow as pa, pyarrow.parquet as pq

@@ -1,4 +1,4 @@
-"""The steps of an `EncoderDecoder` in generation, with caches of the keys and values of both attentions."""
+"""Token-by-token decoding of an `EncoderDecoder`, with key-value caches for self-attention and cross-attention."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Memory:
         caches: Each block's keys and values (2, S, heads, d) of all rows.
         starts: Each row's first slot in the caches.
         counts: Each row's number of slots.
-        bias: What each slot (S,) adds to its attention scores.
+        bias: The bias (S,) that is added to the attention scores of each slot.
     """
 
     net: EncoderDecoder
@@ -48,7 +48,7 @@ class Memory:
     bias: Array
 
     def select(self, rows: Any) -> Memory:
-        """Return the memory of some rows, which shares the caches."""
+        """Return a `Memory` of only these rows. The caches are shared, not copied."""
         return replace(self, starts=self.starts[rows], counts=self.counts[rows])
 
     def compute_logits(self, prompts: Array) -> Array:
@@ -73,7 +73,10 @@ def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1
 
 
 def _prepare_products(net: EncoderDecoder, p: Params, packs: bool) -> Params:
-    """Return the parameters with the output layer as "logits", and with `packs` as many packed matrices as fit."""
+    """Return the parameters for decoding, with the output layer added under the key "logits".
+
+    If `packs` is true, weight matrices are converted to `PackedMatrix` until the memory budget is used up.
+    """
     table = net.get_output_table(p).T
     W: Array | Int8Matrix = table
     if isinstance(key := p["block_0"]["qkv"]["W"], Int8Matrix):
@@ -102,12 +105,12 @@ def _encode(net: EncoderDecoder, p: Params, sources: Array) -> Memory:
 
 
 class Decoding:
-    """The unfinished sequences of a batch: `beams` adjacent ones for each row.
+    """The unfinished sequences of a batch during generation. Each input row has `beams` adjacent sequences.
 
     Attributes:
-        rows: The unfinished rows, as indices into the first memory.
+        rows: The unfinished rows, as indices into the `Memory` that was passed to the constructor.
         tokens: The token IDs (R, t) of the R sequences, which begin with their prompt.
-        slots: The place (R, t) of each token that has been read in `caches`. Sequences share their common tokens.
+        slots: The index (R, t) in `caches` of each processed token. Sequences share the slots of a common prefix.
     """
 
     def __init__(self, memory: Memory, prompts: Array, beams: int) -> None:
@@ -122,7 +125,7 @@ class Decoding:
         self.caches = [np.empty(shape, each.dtype) for each in memory.caches]
 
     def compute_logits(self) -> Array:
-        """Read the new tokens, and return the logits (R, V) of the next ones."""
+        """Run the decoder on the tokens that are not yet cached, and return the next-token logits (R, V)."""
         net, p = self.memory.net, self.memory.p
         for position in range(self.slots.shape[1], self.tokens.shape[1]):
             self._allocate_slots()
@@ -131,7 +134,10 @@ class Decoding:
         return apply_linear(y * net.logit_scale, p["logits"]["W"])
 
     def extend(self, parents: Array, tokens: Array) -> None:
-        """Continue the sequences `parents` with these tokens, and drop all others. A row keeps all or no beams."""
+        """Append `tokens` to the sequences with the indices `parents`, and drop all other sequences.
+
+        Each input row must keep either `beams` sequences or none.
+        """
         kept = parents[:: self.beams] // self.beams
         self.memory = self.memory.select(kept)
         self.rows = self.rows[kept]
@@ -148,7 +154,7 @@ class Decoding:
 
 
 class _Step(CrossAttentionPass):
-    """Reads the token at `position` of each sequence, and stores its keys and values."""
+    """One decoder step: processes the token at `position` of each sequence, and caches its keys and values."""
 
     def __init__(self, state: Decoding, position: int) -> None:
         super().__init__(state.memory.net, np.ones(len(state.tokens), np.intp), Ctx(keep=False))

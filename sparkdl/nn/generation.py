@@ -58,7 +58,10 @@ def generate_tokens(
 
 
 def create_generators(prompts: Sequence[Sequence[int]], seed: int, copies: Sequence[int] | None) -> list[Any]:
-    """Return each prompt's random generator, which depends on the seed, the prompt and its number of earlier copies."""
+    """Return one random generator per prompt, seeded by `seed`, the prompt, and its number of earlier duplicates.
+
+    `copies` gives those numbers. If it is None, duplicates are counted within `prompts`.
+    """
     counts = Counter[tuple[int, ...]]()
     rngs = []
     for index, prompt in enumerate(map(tuple, prompts)):

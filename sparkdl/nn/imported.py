@@ -21,8 +21,8 @@ class ImportRecord(NamedTuple):
         inputs: The sample shape of each input of the file.
         outputs: The sample shape of each output.
         warning: What to report when the network is trained, or "".
-        is_whole: Whether the fit received the whole `ImportedNetwork`. It then treats the columns as for a PyTorch
-            module, while the `net` alone still accepts any preprocessing.
+        is_whole: Whether the fit received the `ImportedNetwork` itself rather than its `net`. If so, the columns are
+            treated as for a PyTorch module. Otherwise any preprocessing is accepted.
         needs_exact_integers: Whether the file computes with inputs that float32 would round.
     """
 

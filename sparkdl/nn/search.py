@@ -52,7 +52,7 @@ class Search:
         return replace(self, max_new_tokens=min(self.max_new_tokens, room))
 
     def is_cut(self, tokens: Sequence[int]) -> bool:
-        """Return whether an answer has no stop token, or one that was forced."""
+        """Return whether an answer was truncated: it has no stop token, or its stop token was forced at the limit."""
         is_forced = self.forced_eos_token_id is not None and len(tokens) == self.max_new_tokens
         return is_forced or not tokens or tokens[-1] not in self.stops
 
@@ -75,7 +75,7 @@ class Answer(NamedTuple):
 def search_texts(
     net: EncoderDecoder, p: Params, x: Array, search: Search, rngs: Sequence[np.random.Generator] = ()
 ) -> list[list[int]]:
-    """Generate the token IDs of an answer for each prompt of the samples x. Sampling needs a generator for each."""
+    """Generate the answer's token IDs for the prompt in each sample of x. Sampling needs one of `rngs` per sample."""
     answers: list[list[int]] = [[] for _ in x]
     sources = net.split_samples(x)[0].astype(np.intp)
     for rows, memory in iter_memories(net, p, sources, search.num_beams):
@@ -136,7 +136,10 @@ def _apply_rules(search: Search, scores: Array, tokens: Array, step: int) -> Non
 
 
 def _forbid_ngrams(scores: Array, tokens: Array, texts: Array, size: int) -> None:
-    """Forbid, in place, the tokens with which a sequence (R, t) would repeat an n-gram of its text (R, S)."""
+    """Set `scores` to -inf, in place, for tokens that would complete an n-gram of length `size` that occurs in `texts`.
+
+    Each sequence of `tokens` (R, t) is compared with its own row of `texts` (R, S).
+    """
     if 0 < size <= min(texts.shape[1], tokens.shape[1] + 1):
         ngrams = sliding_window_view(texts, size, axis=1)
         matches = (ngrams[:, :, :-1] == tokens[:, None, tokens.shape[1] + 1 - size :]).all(axis=2)
@@ -154,7 +157,7 @@ class _SinglePaths:
         self.answers = [Answer([], 0.0)] * count
 
     def select(self, scores: Array, rows: Array, generated: Array) -> tuple[Array, Array]:
-        """Record the finished answers. Return the sequences that go on, and their next tokens."""
+        """Record the finished answers. Return the indices of the sequences to continue, and their next tokens."""
         search = self.search
         tokens = np.array(list(map(self._sample, scores, rows))) if search.temperature else scores.argmax(axis=1)
         if search.scores:
@@ -181,7 +184,7 @@ class _Beams:
         self.answers = [Answer([], 0.0)] * count
 
     def select(self, scores: Array, rows: Array, generated: Array) -> tuple[Array, Array]:
-        """Record the finished answers. Return the sequences that go on, and their next tokens."""
+        """Record the finished answers. Return the indices of the sequences to continue, and their next tokens."""
         search, beams = self.search, self.search.num_beams
         length = generated.shape[1] + 1
         if search.temperature:
@@ -218,7 +221,10 @@ class _Beams:
         self.ranks[row] = sorted([*self.ranks[row], rank], reverse=True)[: self.search.num_beams]
 
     def _can_improve(self, row: int, total: float, length: int) -> bool:
-        """Return whether a row goes on, given the log-probability and the length of its best unfinished sequence."""
+        """Return whether the beam search of `row` should continue.
+
+        `total` and `length` are the log-probability and the length of the row's best unfinished sequence.
+        """
         search = self.search
         if len(self.ranks[row]) < search.num_beams:
             return total > -np.inf

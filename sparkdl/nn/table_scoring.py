@@ -1,7 +1,8 @@
-"""Scoring of large batches with a `tabular` network.
+"""Fast inference for large batches with a `tabular` network.
 
-The first layer is a sum over the columns. Most columns have few distinct values in a batch, so their terms are computed
-once per value, and looked up. All bags share the search for those values. The members are folded into the weights.
+The first layer is a sum of one term per column. Most columns have few distinct values in a batch, so their terms are
+computed once per value and then looked up. The distinct values are found once for all bagged networks. The `Members`
+layer is folded into the weights.
 """
 
 from __future__ import annotations
@@ -109,7 +110,10 @@ def _separate_members(members: int, first: Params, second: Params) -> Affine:
 
 
 def _find_repeated_values(column: Array) -> tuple[Array, Array] | None:
-    """Return `find_distinct_rows(column)`, or None if there are too many. The first rows usually show that."""
+    """Return `find_distinct_rows(column)`, or None if the column has too many distinct values.
+
+    The first rows are checked first, because they usually suffice to rule a column out.
+    """
     for rows in column[: len(column) // (MIN_REPEATS - 1)], column:
         positions, codes = find_distinct_rows(rows)
         if MIN_REPEATS * len(positions) > len(column):
@@ -118,5 +122,5 @@ def _find_repeated_values(column: Array) -> tuple[Array, Array] | None:
 
 
 def _apply_to_chunks(function: Callable[[Array], Array], most: int, x: Array) -> Array:
-    """Apply a function to nearly equal chunks of at most this many rows, and join the results."""
+    """Apply `function` to nearly equal chunks of x with at most `most` rows each, and concatenate the results."""
     return np.concatenate([function(chunk) for chunk in np.array_split(x, math.ceil(len(x) / max(most, 1)))])

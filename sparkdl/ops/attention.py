@@ -30,7 +30,8 @@ def attention(
     """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d).
 
     Return the attention probabilities (N, h, T, S) of the T queries over the S keys. Without `for_backward`, the
-    result may be empty. `bias` is broadcast and added to the scaled scores. The size d of v and `out` may be another.
+    result may be empty. `bias` is broadcast and added to the scaled scores. The head size of v and `out` may differ
+    from that of q and k.
     """
     P = allocate_aligned((*q.shape[:3], k.shape[2]), q.dtype)
     scale = 1 / math.sqrt(q.shape[3])

@@ -1,4 +1,4 @@
-"""Attention of a few queries to cached keys and values, which are addressed by slots, so that they never move."""
+"""Attention of a few queries to a key-value cache. Entries are addressed by slot index, so they are never moved."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from sparkdl.ops.attention import softmax_in_place
 
 @dispatch_to("sparkdl.ops.fast.cached_attention")
 def attend_to_cache(q: Array, cache: Array, slots: Array, counts: Array, bias: Array) -> Array:
-    """Return the attention's results (N, G, h, d) for the G queries q (N, G, h, d) of each of N samples.
+    """Return the attention outputs (N, G, h, d) for the queries q (N, G, h, d), with G queries for each of N samples.
 
-    `cache` (2, S, h, d) holds keys and values, of which sample n sees those at `slots[n, :counts[n]]`. `bias` (h, T) or
-    (N, h, T) is added to the scaled scores, where T is the width of `slots`.
+    `cache` (2, S, h, d) holds the keys and values. Sample n attends to the entries at `slots[n, :counts[n]]`. `bias`
+    (h, T) or (N, h, T) is added to the scaled scores, where T is the width of `slots`.
     """
     y = np.empty(q.shape, q.dtype)
     bias = np.broadcast_to(bias, (len(q), *bias.shape[-2:]))

@@ -1,9 +1,9 @@
 """Weighted sums of embedded events, and their gradients.
 
-The events (M, G - 1 + K + C) of N histories lie one after another, between `offsets` (N + 1,). An event holds its
-distances, K numbers z and C indices. Its position from the end of its history is the first of its G distances d.
-With U (K + 1, D), E (V, D) and rates (G, H), its embedding is `h = relu([z, 1] @ U + sum_c E[index_c])`, and its
-weights are `w = exp(-d @ rates)`.
+`events` (M, G - 1 + K + C) concatenates the events of N histories, whose boundaries are `offsets` (N + 1,). Each row
+holds G - 1 distances, K numeric inputs z and C category indices. The event's position from the end of its history is
+prepended to the stored distances, which gives G distances d. With U (K + 1, D), E (V, D) and rates (G, H), an event's
+embedding is `h = relu([z, 1] @ U + sum_c E[index_c])`, and its weights are `w = exp(-d @ rates)`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def pool_events(events: Array, offsets: Array, U: Array, E: Array, rates: Array)
 def pool_events_grad(
     events: Array, offsets: Array, U: Array, E: Array, rates: Array, dsums: Array, dtotals: Array
 ) -> tuple[Array, Array, Array]:
-    """Return the gradients of U, E and the rates, given those of the results of `pool_events`."""
+    """Return the gradients of U, E and `rates`, given the gradients `dsums` and `dtotals` of `pool_events`' outputs."""
     d, z, index, h, w = _embed_events(events, offsets, U, E, rates)
     dh = np.empty_like(h)
     dw = dtotals.repeat(np.diff(offsets), axis=0)

@@ -1,4 +1,4 @@
-"""Inference for an ensemble of K perceptrons with two hidden layers of H units, of which they share the second."""
+"""Inference for an ensemble of K MLPs with two hidden layers of H units. All members share the second layer."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ UNIT_MULTIPLE = 64  # the kernel needs hidden layers of whole tiles
 
 @dispatch_to("sparkdl.ops.fast.member_networks")
 def run_members(x: Array, index: Array, tables: Array, first: Affine, second: Affine, last: Affine) -> Array:
-    """Compute the outputs (N, K, C) of perceptrons with ReLU, whose first layer also adds rows of a table.
+    """Compute the outputs (N, K, C) of K ReLU MLPs, whose first layer also adds rows of an embedding table.
 
     Args:
         x: Inputs (N, D).
-        index: For each input, the rows (N, J) to add. They are not checked.
-        tables: Each member's table (K, V, H).
+        index: Indices (N, J) of the table rows to add for each input. Their bounds are not checked.
+        tables: Each member's embedding table (K, V, H).
         first: Weights (K, D, H) and bias (K, H).
         second: Weights (H, H) and bias (H,).
         last: Weights (K, H, C) and bias (K, C).

@@ -1,4 +1,4 @@
-"""What to do instead of using an unsupported model, by the kind of model and by the call that named it."""
+"""Advice for the error about an unsupported model. It depends on the kind of model and on the function called."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ SUPPORTED = "Choose a supported model (docs/text.md#supported-models)"
 
 
 def advise(config: Config, call: str) -> str:
-    """Return the advice for a config.json. `call` is "fit" or "from_pretrained", or "" if an encoder is needed."""
+    """Return advice on what to use instead of the unsupported model that `config` (its config.json) describes.
+
+    `call` is the function that the user called, "fit" or "from_pretrained", or "" if an encoder is needed.
+    """
     if not call:
         return SUPPORTED
     classes = str(config.get("architectures"))

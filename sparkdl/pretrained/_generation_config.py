@@ -1,4 +1,4 @@
-"""The generation settings of an encoder-decoder model, which are followed or refused."""
+"""Reading the generation settings of an encoder-decoder model, and rejecting unsupported ones."""
 
 from __future__ import annotations
 
@@ -34,10 +34,12 @@ def read_generation_config(source: ModelSource, config: Config) -> dict[str, Any
 
 
 def read_search(config: Config, **overrides: Any) -> Search:
-    """Return the search that a generation_config.json describes, with the `overrides` of its fields that are not None.
+    """Build the `Search` that the content of a generation_config.json describes.
+
+    `overrides` replace the `Search` fields of the same name, unless they are None.
 
     Raises:
-        ValueError: If a setting cannot be followed.
+        ValueError: If a setting is not supported.
     """
     settings = {key: value for key, value in config.items() if value is not None}
     is_sampled = bool(settings.get("do_sample"))

@@ -190,7 +190,10 @@ class HubModel:
 
 
 def _get_constants() -> Any:
-    """Return the settings of huggingface_hub. Its downloads ignore a timeout argument, so limit theirs in place."""
+    """Return `huggingface_hub.constants`, after capping its `HF_HUB_ETAG_TIMEOUT` in place.
+
+    The global value must be changed because the library's downloads ignore a timeout argument.
+    """
     constants = import_optional_module("huggingface_hub.constants")
     constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_S)
     return constants

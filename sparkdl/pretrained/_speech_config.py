@@ -1,4 +1,4 @@
-"""The files that say how Whisper reads and writes: its spectrograms, its tokenizer and its generation settings."""
+"""Reading Whisper's configuration files: spectrogram settings, tokenizer and generation settings."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def read_transcript_files(source: ModelSource, net: SpeechDecoder) -> tuple[Spee
 
 
 def _convert_forced_tokens(generation: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings with the language and the task of `forced_decoder_ids` under their own keys."""
+    """Return the generation settings with `forced_decoder_ids` replaced by the keys "language" and "task"."""
     settings = {key: value for key, value in generation.items() if value is not None}
     forced = [token for _, token in settings.pop("forced_decoder_ids", ())]
     if "language" not in settings and "task" not in settings:

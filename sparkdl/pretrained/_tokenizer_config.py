@@ -104,7 +104,7 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
 
 
 def build_basic_definition(source: ModelSource, options: Options) -> str:
-    """Return a tokenizer.json that applies only the basic options of the model."""
+    """Return a tokenizer.json that applies only the options for lowercasing, accents and Chinese characters."""
     chinese = options.get("tokenize_chinese_chars", True)
     accents = options.get("strip_accents")
     definition = _read_definition(source, is_wordpiece=True, handle_chinese_chars=chinese, strip_accents=accents)

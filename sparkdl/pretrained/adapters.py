@@ -100,7 +100,10 @@ def serialize_adapters(encoder: Encoder, weights: Mapping[str, Array]) -> dict[s
 
 
 def _describe_task(encoder: Encoder) -> dict[str, Any]:
-    """Return the keys that tell PEFT the model's class. Its task types all pass token IDs, so speech has none."""
+    """Return the entries of adapter_config.json from which PEFT determines the model's class.
+
+    A speech model gets `auto_mapping` instead of `task_type`, because all of PEFT's task types pass token IDs.
+    """
     if encoder.modality == "chat":
         return {"task_type": "SEQ_2_SEQ_LM" if encoder.is_encoder_decoder else "CAUSAL_LM"}
     name = get_family(encoder.configs[CONFIG]).model_class

@@ -94,9 +94,9 @@ class Architecture(NamedTuple):
         needs_prefix_space: Whether a new tagger's tokenizer must put a space before the first word.
         encoder_class: The class of a language model without its output layer, if that is not the usual name.
         generator_classes: For an encoder-decoder model, a regular expression of the classes that generate text.
-        sequence_classifier: The family of an encoder-decoder model's checkpoints that classify texts or only encode
-            sounds, if any.
-        unexported: A regular expression of tensors without effect that `adapt_tensors` adds, and an export leaves out.
+        sequence_classifier: For an encoder-decoder model, the `Architecture` of the checkpoints that classify text or
+            only encode audio, if any.
+        unexported: A regular expression of tensors that `adapt_tensors` adds. They have no effect and are not exported.
     """
 
     model_class: str
@@ -194,16 +194,20 @@ def map_transformer(
 
 
 def map_encoder_decoder(net: Any, encoder: Modules, decoder: Modules, in_shape: Shape = (1,)) -> list[TensorMapping]:
-    """Map both halves of an encoder-decoder model, each by the `modules`, `stack` and `block` of `map_transformer`.
+    """Return the tensor mappings of an encoder-decoder model.
 
-    `in_shape` is any shape of a sample that the encoder accepts.
+    `encoder` and `decoder` each hold the arguments `modules`, `stack` and `block` of `map_transformer`. `in_shape` is
+    any sample shape that the encoder accepts.
     """
     inner = map_transformer(net.encoder, *encoder, in_shape)
     return map_transformer(net, *decoder) + [each._replace(parameter=f"encoder/{each.parameter}") for each in inner]
 
 
 def merge_tied_embeddings(tensors: dict[str, Array], name: str) -> None:
-    """Keep the embeddings of the encoder and the decoder only as `name`, in place. Raise ValueError if they differ."""
+    """Replace the encoder's and the decoder's token embeddings in `tensors` with one tensor `name`, in place.
+
+    Raise ValueError if the embeddings differ.
+    """
     for alias in [each for each in tensors if each.endswith("coder.embed_tokens.weight")]:
         table = tensors.pop(alias)
         if not np.array_equal(table, tensors.setdefault(name, table)):

@@ -38,8 +38,9 @@ class ChatFormat(SharedDefinition):
         special_tokens: The template's variables, such as `bos_token`.
         stops: IDs of the tokens that end an answer.
         is_verbatim: Whether a prompt that already contains the template's markup is treated as ordinary text.
-        reads_whole_text: Whether the answers are marked in the text of a whole chat, instead of being added to prompts.
-        notices: Counts the prompts that encoding has changed, by the text of a warning.
+        reads_whole_text: Whether a training example is built by rendering the whole chat and locating the answers in
+            it, instead of appending the last answer to its generation prompt.
+        notices: Maps the text of each warning to the number of prompts that encoding has changed for that reason.
     """
 
     definition: str = field(repr=False)

@@ -96,10 +96,10 @@ class Encoder:
         configs: The model's JSON configuration files by name, kept for `export`.
         weights: The network's parameters by name. Change them only through `with_weights`.
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
-        precision: The precision of the matrix products. A model sets that of its encoders.
-        head: "texts", "words" or "images" if the network is transformers' classifier of those without its last layer.
-            A language model and a transcriber have the head "answers", and a classifier of recordings "sounds".
-        output_layer: That last layer, if the checkpoint has one. It is not stored.
+        precision: The precision of the matrix products. A model that contains the encoder sets this value.
+        head: "texts", "words", "images" or "sounds" if the network is a transformers classifier of such inputs without
+            its last layer. It is "answers" for a language model or a transcriber.
+        output_layer: The classifier's last layer, if the checkpoint has one. It is not stored.
     """
 
     name: str
@@ -218,8 +218,8 @@ class Encoder:
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts, images or sounds in this process. A warning counts the truncated texts.
 
-        If the number of values is known, a call of over ten seconds writes the count and the time left to stderr, or to
-        the log if its level is INFO.
+        If the number of values is known and the call takes more than ten seconds, the progress and the remaining time
+        are written to stderr, or to the log if the log level is INFO.
 
         Args:
             values: Strings, the contents of audio files, or images as file contents or uint8 arrays (H, W, C). They may
@@ -243,21 +243,25 @@ class Encoder:
         Args:
             data: A frame, a stream or a path.
             column: The column of texts.
-            overlap: Maximum number of tokens that a window repeats.
-            max_length: Maximum number of tokens in a window, including special tokens and the prompt. 0 is the limit.
-            prefix: Start of the names of the new columns.
+            overlap: Maximum number of tokens that a window shares with the previous one.
+            max_length: Maximum number of tokens in a window, including special tokens and the prompt. 0 means the
+                encoder's own limit.
+            prefix: Prefix for the names of the new columns.
 
         Returns:
-            One row for each window, with the other columns, "chunk", "start" and "end".
+            One row for each window, with the input's other columns and the new columns "chunk", "start" and "end".
 
         Raises:
-            ConfigError: If the encoder reads no texts, or an argument is out of range.
+            ConfigError: If this is not a text encoder, or an argument is out of range.
             DataError: If the column is missing or holds no strings, or an output column already exists.
         """
         return CHUNKERS["frames"](self, column, overlap, max_length, prefix).chunk(data)
 
     def _is_small_job(self, values: Any) -> bool:
-        """Return whether `values` are too few texts to repay compiling. It is false for one text or an iterator."""
+        """Return whether `values` hold so little text that NumPy is faster than compiling the numba kernels.
+
+        Return False for a single text or an iterator.
+        """
         is_stored = isinstance(values, list | tuple) or hasattr(values, "take")  # an array or a series
         if not is_stored or len(values) < 2 or self.modality != "text" or self.precision != "float32":
             return False

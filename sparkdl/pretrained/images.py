@@ -87,7 +87,7 @@ class ImageProcessor:
 
     @classmethod
     def _from_record(cls, record: Mapping[str, Any]) -> ImageProcessor:
-        """Rebuild a stored processor. A record without the key `legacy` ignores the metadata."""
+        """Rebuild a stored processor. `legacy` defaults to True if the record lacks that key."""
         return cls(**{"legacy": True, **record})
 
     def to_basic(self) -> ImageProcessor:

@@ -161,7 +161,7 @@ class ModelSource:
         return f" {self._hub.describe_gaps()}" if self._hub.gaps else ""
 
     def _check_offline_gaps(self, config: dict[str, Any], has_modules: bool) -> None:
-        """Raise ConfigError if the offline cache may lack files that change a sentence-transformers model's output."""
+        """Raise ConfigError if the offline cache may lack files that affect a sentence-transformers model's output."""
         if self.stored_version or not any(name in OUTPUT_CONFIGS for name in self._hub.gaps):
             return
         has_no_head = any(name.endswith("Model") for name in config.get("architectures") or ())

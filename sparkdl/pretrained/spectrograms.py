@@ -49,7 +49,10 @@ class AudioProcessor:
         return self.frames / FRAME_RATE
 
     def iter_levels(self, recording: Recording) -> Iterator[Array]:
-        """Yield the unclipped frames of a recording in blocks (T, bands). The last `TAIL` frames follow its end."""
+        """Yield a recording's log-mel frames in blocks (T, bands), without clipping the dynamic range.
+
+        The last `TAIL` frames are beyond the end of the recording.
+        """
         blocks = itertools.chain(iter_samples(recording, RATE), [np.zeros(WINDOW // 2 + (TAIL - 1) * HOP, np.float32)])
         samples = np.empty(0, np.float32)
         while len(samples) <= WINDOW // 2:
@@ -91,7 +94,7 @@ class WindowAverages:
         self._pending = list[tuple[int, Array]]()
 
     def add(self, row: int, recording: Recording) -> None:
-        """Read the recording of a row."""
+        """Add the windows of `recording` to the average of the output row `row`."""
         for window in self._processor.iter_windows(recording):
             self._pending.append((row, window))
             if sum(len(each) for _, each in self._pending) >= self._processor.frames:
@@ -128,7 +131,7 @@ def embed_recordings(
 
 
 def clip_levels(levels: Array, peak: float | None = None) -> Array:
-    """Raise the levels that are over 80 dB below `peak`, which defaults to the highest of them."""
+    """Clip log-mel levels to at most 80 dB below `peak`, which defaults to their maximum."""
     return np.maximum(levels, (levels.max() if peak is None else peak) - DYNAMIC_RANGE)
 
 

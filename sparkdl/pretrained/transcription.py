@@ -56,9 +56,9 @@ class Transcriber:
         net: The model.
         p: Its nested parameters.
         search: The settings of the search in each window.
-        prompt: The decoder's first tokens, up to the one that turns timestamps off. The start token in the place of
-            the language asks for its detection.
-        timestamps: Whether recordings of one window are also divided into segments.
+        prompt: The decoder's first tokens, ending with the no-timestamps token. If the start token takes the place of
+            the language token, the language is detected.
+        timestamps: Whether to predict timestamps even for recordings that fit into one window.
         latest_start: The highest index of a window's first timestamp, if there is a limit.
         seed: The seed of each window's sampling.
     """
@@ -105,7 +105,10 @@ class Transcriber:
                         transcripts[rows[i]].add_answer(prompts[i].tolist(), answer.tokens, min(self.search.stops))
 
     def _iter_memories(self, sources: Array) -> Iterator[tuple[Array, Memory]]:
-        """Run the encoder. With int8 weights, it skips most padding, which changes the outputs less than they do."""
+        """Run the encoder on `sources`, and yield the row indices and the `Memory` of each batch.
+
+        With int8 weights, most padding is skipped. That changes the outputs less than the quantization does.
+        """
         net = self.net
         if isinstance(self.p["block_0"]["qkv"]["W"], Int8Matrix):
             net = replace(net, encoder=replace(net.encoder, padding_stride=INT8_PADDING_STRIDE))
@@ -121,7 +124,7 @@ class Transcriber:
         return search_answers(memory, prompts, search, None, rngs)
 
     def _order_timestamps(self, scores: Array, tokens: Array, rows: Array) -> None:
-        """Forbid, in place, the tokens that would break the form <start> text <end> of ascending segments."""
+        """Set `scores` to -inf, in place, for tokens that would break the pattern <start> text <end> or time order."""
         zero = self.prompt[-1] + 1  # the first timestamp
         scores[:, zero - 1] = -np.inf
         for own, written in zip(scores, tokens[:, len(self.prompt) - 1 :], strict=True):
@@ -139,7 +142,7 @@ class Transcriber:
 
 @dataclass
 class _Transcript:
-    """The progress in one recording. The current window covers the frames from `start` to `end`."""
+    """The state of one recording's transcription. The current window covers the frames from `start` to `end`."""
 
     prompt: list[int]
     is_timed: bool
@@ -149,7 +152,10 @@ class _Transcript:
     windows: Iterator[Array] = field(init=False)
 
     def iter_windows(self, audio: AudioProcessor, opener: AbstractContextManager[Recording]) -> Generator[Array]:
-        """Yield the windows that are not steady. `add_answer` may move a window's `end`, where the next one starts."""
+        """Yield the recording's spectrogram windows, except those of silence or steady noise.
+
+        Each window starts at the previous window's `end`, which `add_answer` may move back.
+        """
         with opener as recording:
             total, peak = -TAIL, -np.inf
             for block in audio.iter_levels(recording):
@@ -171,7 +177,10 @@ class _Transcript:
                 self.start = self.end
 
     def add_answer(self, prompt: list[int], tokens: list[int], stop: int) -> None:
-        """Add the complete segments of the current window, and keep its language. Text tokens are below `stop`."""
+        """Add the complete segments in the current window's generated `tokens`, and keep `prompt` for later windows.
+
+        `prompt` contains the language token. The IDs of text tokens are below the stop token `stop`.
+        """
         self.prompt = prompt
         zero = prompt[-1] + 1
         tokens = [token for token in tokens if token != stop and (token < zero or self.is_timed)]
@@ -188,7 +197,7 @@ class _Transcript:
 
 
 def _is_invented(answer: Answer, no_speech: float) -> bool:
-    """Return whether a window probably has no speech, and its answer is unlikely, a loop or a filler."""
+    """Return whether an answer is a hallucination: speech is improbable, and the text is unlikely, looping or short."""
     count = len(answer.tokens)
     is_doubtful = answer.log_prob < MIN_MEAN_LOG_PROB * count or count > MAX_REPEATS * len(set(answer.tokens))
     return bool((no_speech > LIKELY_SILENT and is_doubtful) or (no_speech > SURELY_SILENT and count <= FILLER_TOKENS))

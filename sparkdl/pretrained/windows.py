@@ -29,12 +29,12 @@ INNER_WORDS = re.compile(r"(?<=\w) \w.*\w(?= \w)", re.DOTALL)
 
 @dataclass(frozen=True)
 class Windows:
-    """The rules for the windows of one model.
+    """Splits long texts into windows that fit one model's input.
 
     Attributes:
         tokenizer: The model's tokenizer.
         count_tokens: Returns the length of the model's input for a text, with its prefix and special tokens.
-        max_length: Largest such length of a window.
+        max_length: Maximum length of a window, as measured by `count_tokens`.
         max_chars: Largest character count of a window.
         overlap: Largest number of tokens that a window repeats from the previous one.
     """
@@ -67,7 +67,7 @@ class Windows:
                 yield covered - size, covered
 
     def _read_ahead(self, text: str, start: int, chars: int, room: int) -> tuple[str, Any]:
-        """Return a part of the text from `start`, with its tokens. It has over `room` tokens, if that is possible."""
+        """Return a substring of `text` from `start` and its tokens, extended to more than `room` tokens if possible."""
         while True:
             ahead = text[start : start + min(chars, self.max_chars)]
             tokens = self.tokenizer.encode_whole(ahead, add_special_tokens=False)
@@ -76,9 +76,10 @@ class Windows:
             chars = 2 * chars
 
     def _choose_size(self, ahead: str, tokens: Any, repeated: int, fitting: int, is_last: bool) -> int:
-        """Return the next window's length in characters: at most `fitting`, and up to a break if possible.
+        """Return the next window's length in characters. It is at most `fitting`, and ends at a break if possible.
 
-        Return 0 if no window that is longer than the overlap, `repeated`, fits the limit on tokens.
+        The window must be longer than its overlap of `repeated` characters. Return 0 if no such window fits the token
+        limit.
         """
         if is_last and self._fits(ahead, tokens):
             return len(ahead)
@@ -90,12 +91,18 @@ class Windows:
         return 0
 
     def _fits(self, window: str, tokens: Any) -> bool:
-        """Return whether a window fits with and without its surrounding whitespace. `tokens` start at the window."""
+        """Return whether `window` fits the token limit, both with and without its surrounding whitespace.
+
+        `tokens` is the encoding of a text that begins with the window.
+        """
         ends, inner = self._remove_inner_words(window, tokens)
         return all(inner + self.count_tokens(text) <= self.max_length for text in {ends, ends.strip()})
 
     def _remove_inner_words(self, window: str, tokens: Any) -> tuple[str, int]:
-        """Return a window without the words whose tokens do not depend on its ends, and their token count."""
+        """Return `window` without its inner words, and the number of tokens removed.
+
+        The tokens of inner words do not depend on where the window is cut, so they need not be computed again.
+        """
         keeps_text = self.count_tokens == self.tokenizer.count_tokens and not self.tokenizer.lowercase
         if not (keeps_text and (match := INNER_WORDS.search(window))):
             return window, 0
@@ -115,7 +122,10 @@ class Windows:
 
 
 def _find_breaks(text: str, first: int, last: int) -> Sequence[int]:
-    """Return the offsets from `first` to `last` of the best kind of break that occurs there."""
+    """Return the offsets from `first` to `last` at which `text` may be split.
+
+    Only the first pattern in `BREAKS` that matches there is used. If none matches, return the grapheme boundaries.
+    """
     if first > last:
         return ()
     earliest = len(text[:first].rstrip()) - MAX_STOP_CHARS

@@ -52,10 +52,10 @@ def update_scores(
     metric: Metric,
     usual: float | None,
 ) -> Array:
-    """Add each mixture's results on new partitions, oldest first, to the discounted scores.
+    """Return the discounted `scores`, updated with each mixture's results on the new partitions, oldest first.
 
-    If the last two partitions are both far worse than `usual`, the metric of `model` at its promotion, the data has
-    changed suddenly, and the scores start again in favor of the fast network.
+    `usual` is the metric of `model` at its promotion. If it is an error metric and the last two partitions are both far
+    worse, the data has changed suddenly. The scores are then reset in favor of the fast network.
     """
     results = list(_measure_mixtures(model, networks, rows, partitions, metric))
     is_error = usual is not None and usual > 0 and get_metric_direction(metric.name) < 0

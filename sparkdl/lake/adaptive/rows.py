@@ -33,9 +33,9 @@ class RunRows:
     """The rows that an adaptive update reads: those of the recent partitions and of a sample of older ones.
 
     Attributes:
-        train: Their training rows.
+        train: Training rows of all those partitions.
         holdout: Held-out rows of the recent partitions.
-        older: Held-out rows of the others, or None.
+        older: Held-out rows of the older partitions, or None.
         sizes: Row count of each partition, oldest first.
         fresh: The partitions to train on in full.
         sample_rows: Maximum number of rows in `sample`.

@@ -72,10 +72,12 @@ def erase(
 
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
-        confirm: True to proceed, False to only list, or a function that receives the list and decides.
+        confirm: True to delete, False to only list the items to delete, or a function that receives that list and
+            returns whether to proceed.
         reason: Text for the registry's log. It should not name the person whose rows are erased.
         as_of: Last partition to train the replacement on. Defaults to that of the production version.
-        all_versions: Whether to delete every existing version, even those that are shown to be free of such rows.
+        all_versions: Whether to delete every existing version, even those that are shown to be free of the deleted
+            rows.
         accept_worse: Whether to proceed if the replacement is much worse than production on the latest rows, or cannot
             be compared with it.
         use_current: Sections or keys, such as "data.features", that the replacement takes from `config` instead of
@@ -89,7 +91,7 @@ def erase(
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
-        The list of what is deleted, and whether it has been.
+        An `Erasure` that lists the items to delete. Its `is_done` says whether they were deleted.
 
     Raises:
         ConfigError: If the configuration is invalid, no version is in production, a run holds the registry's lock, or

@@ -30,10 +30,10 @@ PLAIN_TYPES = ("string", "boolean", "tinyint", "smallint", "int", "bigint", "flo
 
 
 class RowMatcher:
-    """Compares stored predictions with the lake's rows in `listing`, and with the `texts` that name a person.
+    """Matches stored predictions against the lake's rows in `listing` and the `texts` that identify a person.
 
     Attributes:
-        keys: The columns that identify a row within a partition, or a history.
+        keys: The columns that identify a row within a partition or, if the task reads histories, a history.
     """
 
     def __init__(self, config: Config, source: LakeSource, listing: Manifest, texts: Collection[str]) -> None:
@@ -62,7 +62,11 @@ class RowMatcher:
         return found
 
     def can_identify(self, table: pa.Table) -> bool:
-        """Return whether logged requests may have an id: a key, a mask's column, or a column besides the inputs."""
+        """Return whether the logged requests in `table` have columns that could identify the person.
+
+        These are the key columns, a column that a mask names or, for a mask without a column, any column besides the
+        model's inputs and outputs.
+        """
         names = {name.lower() for name in table.column_names}
         has_keys = bool(self.keys) and {*self.keys} <= {*table.column_names}
         has_extras = bool({*table.column_names} - {*self._features} - self._outputs)
@@ -158,7 +162,7 @@ def _is_text(kind: pa.DataType) -> bool:
 
 
 def _to_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Format the cells. A request may spell an integer as a float."""
+    """Convert a column to strings, and drop a trailing ".0", because a request may send an integer as a float."""
     return pc.replace_substring_regex(column.cast(pa.string()), r"^(-?\d+)\.0$", r"\1")
 
 

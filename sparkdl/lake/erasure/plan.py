@@ -39,8 +39,9 @@ class Erasure:
         is_done: Whether the erasure was confirmed and carried out.
         replacement: The run that trained the replacement, if one did.
         differences: One sentence for each difference between the replacement, production and the configuration.
-        unverified: Those of `versions` whose training data is not fully on record.
-        has_quotes: Whether there are checkpoints, results of the monitor or messages, which may quote the rows.
+        unverified: The entries of `versions` whose training data was not fully recorded.
+        has_quotes: Whether the registry has checkpoints, monitoring results or messages. These may quote the deleted
+            rows.
         quoted_by: After the erasure, the remaining versions whose `lake.sql` names an erased value.
         known_to: The versions that remain after the erasure and still have a value of `mask` as a category.
         predictions: The number of rows to delete, for each folder or table of predictions or requests that is searched.

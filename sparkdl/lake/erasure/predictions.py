@@ -132,7 +132,10 @@ def _lacks_owners(requests: pa.Table, join: EventJoin) -> bool:
 
 
 def _drop_rows(table: pa.Table, flags: Array) -> pa.Table:
-    """Drop rows, and their values from dictionaries. `Table.filter` supports neither that nor string views."""
+    """Return `table` without the flagged rows, and remove their values from dictionary-encoded columns.
+
+    `Table.filter` is not used because it keeps such values and does not support string views.
+    """
     if not flags.any():
         return table
     ends = [-1, *np.flatnonzero(flags), len(table)]
@@ -189,7 +192,7 @@ class _Search:
             return sum(self._search_partition(matcher, value, names) for value, names in groups.items())
 
     def describe_remains(self, label: str) -> list[str]:
-        """Return one sentence for each reason why files are left."""
+        """Return one sentence for each reason why files that may hold the person's rows were not cleaned."""
         sentences = [
             f"{label} {text.replace('{}', format_partition_values(names), 1)}" for text, names in self._left.items()
         ]
@@ -229,7 +232,11 @@ class _Search:
         return count
 
     def _iter_predictions(self, matcher: RowMatcher, names: Collection[str]) -> Iterator[_File]:
-        """Yield the Parquet files of predictions, and only search the other files."""
+        """Yield the Parquet prediction files among `names`.
+
+        Other files are only searched for the person's values. Unreadable files and matches are recorded for
+        `describe_remains`.
+        """
         for name in names:
             try:
                 content = self._files.read_bytes(self._to_path(name))
@@ -285,7 +292,7 @@ class _Search:
         return UNMATCHED if unmatched.any() else None
 
     def _rewrite(self, file: _File, rows: pa.Table) -> None:
-        """Replace a file atomically, with its column types."""
+        """Atomically replace a Parquet file with `rows`, keeping its column types."""
         leaves = list(pq.ParquetFile(pa.BufferReader(file.content)).schema)
         legacy = {leaf.path for leaf in leaves if leaf.physical_type == "INT96"}  # Spark's default for instants
         has_other_times = any(leaf.logical_type.type == "TIMESTAMP" for leaf in leaves)

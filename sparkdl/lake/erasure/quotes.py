@@ -42,7 +42,10 @@ TEMPORARY = re.compile(r"\..+\.(json|html)\.[0-9a-f]{8}")  # what a killed write
 
 
 def parse_masks(texts: Collection[str]) -> set[tuple[str, str]]:
-    """Return (column in lower case or "", value) pairs. COLUMN=VALUE also counts whole, since an id may have a "="."""
+    """Parse mask arguments into (lowercase column, value) pairs. The column is "" if none is named.
+
+    "COLUMN=VALUE" also gives a pair with the whole text as the value, because an ID may contain "=".
+    """
     matches = filter(None, (re.fullmatch(r"([^=]+)=\s*([^=\s].*)", text) for text in texts))
     return {("", text) for text in texts} | {(match[1].strip().lower(), match[2]) for match in matches}
 

@@ -106,7 +106,8 @@ def replace_production(
     """Train the replacement, compare it with the production version, and promote it. The caller holds the `lock`.
 
     Raises:
-        DataError: If it cannot be trained or promoted, or is much worse or not comparable without `accept_worse`.
+        DataError: If the replacement cannot be trained or promoted. Unless `accept_worse` is set, also if it is much
+            worse than production or cannot be compared with it.
     """
     run = RetrainRun(plan.config, registry, lake, plan.cutoffs[-1], False, True)
     scratch = Registry(registry.files, posixpath.join(registry.root, WORK), "erasure")

@@ -1,8 +1,8 @@
 """The rules that turn measurements into alerts.
 
 A change raises an alert only if it exceeds a fixed limit, its sampling error, and the variation between earlier
-partitions. The last condition prevents alerts for naturally variable columns, such as the weather. It does not apply to
-the comparison of the metric with its value at promotion, or one bad partition would excuse the next.
+partitions. The last condition prevents alerts for naturally variable columns, such as the weather. It is not applied
+when the metric is compared with its value at promotion, because one bad partition would then hide the next.
 """
 
 from __future__ import annotations

@@ -66,14 +66,14 @@ class Measurement:
     Attributes:
         slice: "column = value", or "" for all rows.
         unscored: Number of rows without a prediction.
-        quantiles: Evenly spaced quantiles of a number that summarizes each prediction, for one summary after another.
+        quantiles: Evenly spaced quantiles of each scalar summary of the predictions, concatenated.
         labeled: Number of rows that `realized` is computed from.
         unknown_labels: Number of rows with a class that the version does not have.
         is_ambiguous: Whether so many keys have several labels that the other rows would give a biased metric.
         error: Standard error of `realized`.
         estimates: The expected metric at each temperature.
         losses: The sum of the labeled rows' log losses at each temperature.
-        summaries: How many numbers summarize a prediction. Labels of different kinds have one each.
+        summaries: Number of scalar summaries per prediction. A multitask model has one for each label.
     """
 
     partition: str
@@ -292,7 +292,10 @@ def _to_matrix(lists: pa.ListArray, *, pads: bool) -> Array:
 
 
 def _compute_quantiles(values: Array, weights: Array) -> Array:
-    """Reduce each column of weighted values (N, S) to at most QUANTILES rows of (values, weight)."""
+    """Compress weighted `values` (N, S) to at most QUANTILES evenly spaced quantiles per column.
+
+    Return an array (Q, S + 1) whose last column is the weight of each row.
+    """
     count = min(QUANTILES, round(weights.sum()))
     step = weights.sum() / count
     ranks = (np.arange(count) + 0.5) * step

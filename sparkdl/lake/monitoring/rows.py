@@ -124,10 +124,11 @@ def use_own_labels(rows: DataFrame, columns: Sequence[str], ignored: Collection[
 def join_labels(
     rows: DataFrame, later: DataFrame, keys: Sequence[str], columns: Sequence[str], masked: Collection[str] = ()
 ) -> DataFrame:
-    """Add the label `columns` from the nearest partition of `later` that has all of them for the row's key.
+    """Add the label `columns` to `rows`, from the nearest partition of `later` that has labels for the row's key.
 
-    `later` is a result of `assign_outcomes`. A key with several different labels is AMBIGUOUS. Its rows get none,
-    unless they have their own from `use_own_labels`. Of the `masked` columns, one suffices.
+    `later` is a result of `assign_outcomes`. A row of it counts as labeled if all `columns` are non-null, except that
+    one of the `masked` columns suffices. A key with conflicting labels is marked AMBIGUOUS and its rows get no label,
+    unless `use_own_labels` has given them their own.
     """
     has_own_labels = LABEL + columns[0] in rows.columns
     labels = F.struct(*(quote_column(name).alias(f"v{i}") for i, name in enumerate(columns)))
@@ -160,10 +161,11 @@ def join_hits(rows: DataFrame, later: DataFrame, keys: Sequence[str], item: str,
 def find_lake_days(
     rows: DataFrame, lake: DataFrame, days: Mapping[str, Sequence[str]], keys: Sequence[str], features: Sequence[str]
 ) -> DataFrame:
-    """Add DAY, the lake's partition that has each request's row, because the lake's days may be local ones.
+    """Add the column DAY: the lake partition that holds each request's row.
 
-    `days` maps a UTC day to itself and its neighbors. Of the rows with the request's key, the one with the most equal
-    features wins. The request's own day wins a tie, and a neighbor needs half of the features.
+    Requests are logged by UTC day, while the lake may use local days. `days` maps a UTC day to itself and its
+    neighbors. Among the lake's rows with the request's key, the one with the most matching features is chosen. Ties go
+    to the request's own day, and a row of a neighboring day must match at least half of the features.
     """
     shared = [f for f in lake.schema if f.name in features and f.name in rows.columns and f.name not in keys]
     plain = [f for f in shared if isinstance(f.dataType, NumericType | StringType | BooleanType)]

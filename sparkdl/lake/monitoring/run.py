@@ -264,7 +264,7 @@ class MonitorRun:
         return measure_rows(rows, references, slices, self._config.data.spec.missing)
 
     def _read_with_events(self, values: Collection[str], wanted: set[str]) -> DataFrame:
-        """Read stored predictions, and attach again the histories that `score_partition` has left out."""
+        """Read stored predictions, and reattach the event histories, which `score_partition` does not store."""
         joins = [events.to_join() for events in self._lake.config.events]
         needed = {name for join in joins for name in (*join.key, join.time)} - wanted
         rows = self._scored.read(values, wanted | needed)

@@ -42,10 +42,11 @@ def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool)
 def require_pinned_rows(
     rows: DataFrame, name: str, partitions: DataFrame, options: Mapping[str, str], pins: Pins
 ) -> DataFrame:
-    """Return `rows` with a check that fails the write to a Delta table if the rows to replace are no longer as pinned.
+    """Return `rows` with a check that fails the write to a Delta table if the rows to replace have changed.
 
-    Delta detects conflicts only from the start of its transaction, so the check must run inside that transaction. If
-    the table is also the input, the check covers all its rows.
+    The check compares the table with the state recorded in `pins`. Delta detects conflicts only from the start of its
+    transaction, so the check must run inside that transaction. If the table is also the input, the check covers all its
+    rows.
     """
     spark = rows.sparkSession
     condition: Column | None = F.lit(True)

@@ -1,4 +1,4 @@
-"""The columns of predictions on Spark, which must agree with those of an existing output."""
+"""Matching the column types of Spark predictions to those of an existing output."""
 
 from __future__ import annotations
 
@@ -169,7 +169,10 @@ class CopiedColumns:
             raise error
 
     def _list_replaced_files(self, rows: DataFrame) -> list[str] | None:
-        """List the folder's files in the partitions of `rows`. Return None if those depend on the predictions."""
+        """List the output files in the partitions that `rows` will replace.
+
+        Return None if a partition column is not in `rows`, because it comes from the predictions.
+        """
         assert isinstance(self.output, Location)
         columns = self.target.partition_by
         if not {*columns} <= {*rows.columns}:
@@ -241,7 +244,7 @@ def _is_convertible(own: T.DataType, wanted: T.DataType) -> bool:
 
 
 def _convert(own: T.StructField, wanted: T.DataType) -> Column:
-    """Convert a column, with null for the values that do not fit."""
+    """Cast the column `own` to the type `wanted`. Values that do not fit become null."""
     return (
         quote_column(own.name).try_cast(wanted) if _is_convertible(own.dataType, wanted) else F.lit(None).cast(wanted)
     )

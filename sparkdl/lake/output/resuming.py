@@ -204,7 +204,7 @@ def _count_tasks(count: int, chars: float, cost: RowCost, slots: int) -> int:
 
 
 def _stamp_image_files(rows: DataFrame, names: Sequence[str]) -> list[Column]:
-    """Build the size and the modification time of the files that image columns name by their paths."""
+    """Build column expressions for the size and modification time of the files that image columns refer to by path."""
     stamps = []
     for name in names:
         kind = rows.schema[name].dataType

@@ -66,7 +66,10 @@ class TableOutput:
         return read_files(self.spark, self.target.path, self.format, self._select_storage_settings())
 
     def list_generated_columns(self) -> set[str]:
-        """Return the columns that Delta computes in a write by path, in lower case. Only deltalake shows them."""
+        """Return the lowercase names of the generated columns of a Delta table that is written by path.
+
+        The set is empty without the `deltalake` package, because only it exposes these columns.
+        """
         if self.format != "delta" or isinstance(self.target, str) or not find_spec("deltalake"):
             return set()
         with suppress(ConfigError, DataError):  # a table that only the connector can open

@@ -1,8 +1,8 @@
-"""Proving that a partition has only gained rows, where its files cannot show that.
+"""Proving that a partition has only gained rows, when its file listing cannot show that.
 
-A fingerprint is the count and the sum of the rows' hashes. Appended rows are consecutive in some order, such as that of
-their files' times. If the rows outside one consecutive run have the learned fingerprint, every learned row is present.
-A wrong order only fails to find the proof.
+A fingerprint is the row count and the sum of the row hashes. Appended rows are contiguous in some sort order, such as
+by file modification time. If removing one contiguous range of rows gives the fingerprint recorded at training, every
+learned row is still present. A wrong sort order can miss the proof, but cannot produce a false one.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ def find_appended_partitions(
     keys: Collection[str],
     learned: Mapping[str, str],
 ) -> set[str]:
-    """Find the partitions in `learned`, a map to fingerprints over `columns`, that have all those rows and more.
+    """Return the partitions that still contain all their learned rows, and have gained more.
 
-    `read_earlier` returns the table's version that was learned, if it has versions.
+    `learned` maps each partition to its fingerprint over `columns` at training. `read_earlier` reads the table version
+    that was trained on, and is None if the table has no versions.
     """
 
     def select(df: DataFrame, order: Column) -> DataFrame:
@@ -93,7 +94,10 @@ def _order_by_file_time(rows: DataFrame, values: Collection[str]) -> DataFrame:
 
 
 def _find_runs(rows: DataFrame, learned: Mapping[str, str]) -> list[str]:
-    """Find the partitions whose fingerprint is the learned one after removing one contiguous run, sorted by "order"."""
+    """Find the partitions that have their `learned` fingerprint once one contiguous range of rows is removed.
+
+    The rows are sorted by the column "order".
+    """
     totals = [(value, *fingerprint.split(":")[-2:]) for value, fingerprint in learned.items()]
     known = rows.sparkSession.createDataFrame(totals, f"{PARTITION} string, count string, sum string")
     whole = Window.partitionBy(PARTITION)

@@ -170,9 +170,9 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     ) -> TrainingWindowData:
         """Read the selected table partitions and split their rows into training and holdout DataFrames.
 
-        Rows are assigned by a hash of the `data.key` columns, or else of the features, the partition and the number of
-        the copy. No held-out row was learned by a version in `manifest.earlier`. The sample of older rows to train on
-        again differs from run to run.
+        Rows are assigned by a hash of the `data.key` columns. Without a key, the hash covers the features, the
+        partition and the row's index among its duplicates. No held-out row was learned by a version in
+        `manifest.earlier`. The sample of older rows to train on again differs from run to run.
         """
         self._last_read = manifest, window
         if isinstance(self._source, FileSource):
@@ -278,7 +278,10 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._source.close()
 
     def _choose_splits(self, manifest: Manifest) -> dict[str, Split]:
-        """Return the largest holdout that each partition may have. That of a learned partition can only shrink."""
+        """Return the `Split` with the largest allowed holdout for each partition.
+
+        The holdout of a partition that a version has already learned can only shrink.
+        """
         spec = self._config.data.spec
         if not (self._config.evaluation.holdout_fraction or self._config.window.replay):
             return {}
@@ -297,7 +300,10 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         return splits
 
     def _link_snapshots(self, splits: dict[str, Split], manifest: Manifest, window: TrainingWindow) -> dict[str, Split]:
-        """Give new partitions the same `Split.origin` if the lake's first runs have found them to be snapshots."""
+        """Return `splits` with a common `Split.origin` for new partitions, if the partitions are table snapshots.
+
+        Snapshots are detected only in the first retraining runs. Later runs inherit the result.
+        """
         spec = self._config.data.spec
         if spec.key or not splits:
             return splits

@@ -24,9 +24,10 @@ MAX_RELABELED = 0.1  # share of those rows whose label differs, relative to that
 def inherit_splits(
     trained: Manifest, changed: Collection[str], spec: DataSpec, columns: Collection[str]
 ) -> dict[str, Split]:
-    """Return splits that hold out no row that a version has learned, although some partitions have `changed`.
+    """Return the splits of the partitions in the manifest `trained`, narrowed so that no learned row is held out.
 
-    `columns` are the next model's. They order the rows with equal hashes, as those of `trained` did.
+    `changed` lists the partitions whose rows have changed since. `columns` are the next model's columns. They matter
+    because rows with equal hashes are ordered by the model's columns, so other columns may reorder them.
     """
     has_other_columns = {*columns} != {*trained.columns}
     labels = {*spec.label_columns}
@@ -50,8 +51,8 @@ def add_draws(
 ) -> DataFrame:
     """Add the columns `PARTITION` and `DRAW`, a pseudo-random number that is independent of row order and files.
 
-    Rows with equal hashes are numbered in the order of their labels. That needs a shuffle, so a job first looks for
-    such rows, unless the result `is_read_once`.
+    Duplicates, which have equal hashes, get separate draws by being numbered in the order of their labels. That needs a
+    shuffle, so a Spark job first checks whether there are any duplicates. `is_read_once` skips that check.
     """
     df = add_partition_values(df, lake)
     absent = {name for split in splits.values() for name in split.columns} - {*df.columns}
@@ -85,7 +86,8 @@ def add_draws(
 def are_snapshots(df: DataFrame, partition: str, features: Collection[str], labels: Collection[str]) -> bool:
     """Return whether many rows of the two partitions in `df` occur in both, with the same features and labels.
 
-    Equal features alone do not show that, as a shop has a new label every day.
+    Equal features alone do not indicate snapshots. A shop, for example, has the same features but a new label every
+    day.
     """
     label = content_hash(df, labels)
     value = quote_column(partition)

@@ -91,11 +91,13 @@ class Manifest:
         since: Lower bound of the listing, or None.
         until: Upper bound of the listing, or None.
         version: Delta version or Iceberg snapshot id, if any.
-        has_all_files: For a listing of files, tells whether those of an earlier state of a partition are all unchanged.
+        has_all_files: For a listing of files, a function that takes an earlier entry of a partition and returns whether
+            all files of that entry are still present and unchanged.
         columns: The columns that the fingerprints cover, or none if they are unknown.
         covers_ancestors: Whether a version's manifest accounts for all that its ancestors have learned. It does not if
             one of them read further columns, or did not record this.
-        null_rows: For a listing, names the rows or a file whose partition value is null, or is "" if there are none.
+        null_rows: For a listing, a description of the rows, or of a file, with a null partition value. It is "" if
+            there are none.
         splits: How each partition's rows are held out. A learned partition without an entry was learned in full.
         earlier: For a run's listing, the manifests of the versions that the run continues or is compared with.
     """
@@ -255,7 +257,7 @@ class Manifest:
     def from_json(cls, data: Mapping[str, Any], config: Mapping[str, Any] | None = None) -> Manifest:
         """Restore a partition listing from `to_json` output, raising ModelFormatError if its format is too new.
 
-        `config` is the stored configuration of the listing's version, which implies the splits if there are none.
+        `config` is the stored configuration of the model version. If `data` has no splits, they are inferred from it.
         """
         check_format_version(data, FORMAT_VERSION, "manifest.json")
         rows_left = data.get("rows_left", {})

@@ -53,7 +53,10 @@ def parse_splits(stored: Iterable[Any]) -> dict[str, Split]:
 
 
 def infer_split(stored_config: Mapping[str, Any]) -> Split:
-    """Return the split of a version that stored none. It hashed the key, or else all of the model's columns."""
+    """Infer the `Split` of a model version that stored none, from the version's configuration.
+
+    Such a version hashed the key columns or, without a key, all of the model's columns.
+    """
     config = complete_stored_config(stored_config)
     data = config["data"]
     label = data.get("label")

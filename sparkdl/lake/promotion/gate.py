@@ -188,10 +188,11 @@ def check_safety(
     """Check a candidate that was trained on newer data, and reject it only if it is clearly or far worse.
 
     A gain on the `fresh` partitions, oldest first, offsets a loss of similar size elsewhere, as after a sudden drift.
-    A large loss also needs the last two of the `recent` partitions, by default all in alphabetical order, to agree.
-    `is_replacement` is true if a production version exists but cannot be compared, so that `champion` is None.
-    `adds_class` is true if the candidate has learned a new class, which costs a little accuracy on the other classes
-    and may be absent from the few held-out rows. The other arguments are those of `evaluate_candidate`.
+    A large loss is accepted only if the last two `recent` partitions confirm the change. `recent` defaults to all
+    partitions in alphabetical order. `is_replacement` is true if a production version exists but cannot be compared, so
+    that `champion` is None. `adds_class` is true if the candidate has learned a new class, which costs a little
+    accuracy on the other classes and may be absent from the few held-out rows. The other arguments are those of
+    `evaluate_candidate`.
     """
     is_replacement |= champion is not None
     try:
@@ -291,15 +292,18 @@ def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
 
 
 def choose_metric(model: TrainedModel, config: PromotionRulesConfig, others: Sequence[TrainedModel] = ()) -> Metric:
-    """Return the metric by which a model is compared with `others`. Its name, which is stored, shows any average."""
+    """Return the metric by which `model` is compared with `others`.
+
+    The metric's name, which is stored, includes any averaging over classes.
+    """
     metric = model.bound_task.adapt_metric(config.metric or model.bound_task.primary_metric)
     return resolve_average(metric, len({label for each in (model, *others) for label in each.classes}))
 
 
 def keep_average(config: Config, production: Version, model: TrainedModel) -> Config:
-    """Return `config` with "f1", "precision" or "recall" averaged over all classes, if production was promoted so.
+    """Return `config` with "f1", "precision" or "recall" averaged over all classes, if `production` used that average.
 
-    The registry's limits were chosen for that average, and thus keep their meaning.
+    The promotion limits were chosen for the average at that version's promotion, so this preserves their meaning.
     """
     metric = config.evaluation.metric
     if not (production.about.get(AVERAGES) and isinstance(metric, PerClassMetric) and metric.average == "auto"):

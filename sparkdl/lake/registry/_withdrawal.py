@@ -84,7 +84,10 @@ def _list_learned_partitions(
 
 
 def _estimate_manifest(version: Version, later: Manifest) -> Manifest:
-    """Return the partitions of a `later` manifest up to the last one that a version without a manifest has learned."""
+    """Estimate the manifest of a `version` that has none, from the manifest of a `later` version.
+
+    The result has the partitions of `later` up to the last one that `version` has learned.
+    """
     last = (version.about.get("fresh") or [version.about.get("as_of")])[-1]
     earlier = (p for p in later.partitions if last is None or later.to_sort_key(p.value) <= later.to_sort_key(last))
     return replace(later, partitions=tuple(earlier))

@@ -30,7 +30,7 @@ def sync_champion_alias(registry: RegistryReader, uri: str, result: object = Non
     Args:
         registry: The registry to mirror.
         uri: MLflow tracking server or database.
-        result: The caller's finished work, for the error.
+        result: The caller's result, which is attached to an `IncompleteError`.
 
     Returns:
         MLflow's version number, or None if no version is in production.

@@ -1,4 +1,4 @@
-"""The upkeep of a registry after a run: pruning, its page, and its mirror in MLflow."""
+"""Registry maintenance after a retraining run: pruning, the HTML report and the MLflow mirror."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def maintain_registry(
 ) -> None:
     """Prune old versions and run records, rebuild the HTML report and sync MLflow.
 
-    Failures are only logged, except that of MLflow after a run that has finished with a `result`.
+    Failures are only logged, with one exception: if the run has finished with a `result`, a failure to update MLflow
+    raises IncompleteError.
     """
     actions: dict[str, Callable[[], object]] = {}
     if prunes:

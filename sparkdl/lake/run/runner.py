@@ -316,7 +316,7 @@ class RetrainRun:
         return entries
 
     def _iter_unsampled_holds(self) -> Iterator[Partition]:
-        """Yield the quarantined partitions that a version has learned, and whose entries lack a row sketch."""
+        """Yield the quarantined partitions that a version has learned, if their quarantine entry has no row sketch."""
         for entry in self._status.quarantine:
             if entry.version and not entry.sketch:
                 try:

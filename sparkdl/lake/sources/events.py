@@ -16,9 +16,10 @@ from sparkdl.lake.sources.base import LakeSource, verify_reads
 
 
 class EventTable:
-    """One table of events, in the state in which it is first read. `source` reads it, unless it is a Spark table.
+    """A table of events, pinned to its state at the first read.
 
-    An earlier state is never read, so deleted events cannot return.
+    `source` reads the table, and is None for a Spark catalog table. An earlier state is never read, so deleted events
+    cannot return.
     """
 
     def __init__(self, spark: SparkSession, config: EventsConfig, source: LakeSource | None) -> None:
@@ -35,7 +36,10 @@ class EventTable:
             raise
 
     def restore(self, rows: DataFrame, wanted: Collection[str]) -> DataFrame:
-        """Attach the histories to stored predictions if they are wanted and absent, and the key and time are there."""
+        """Attach the event histories to the stored predictions `rows`, if their column is in `wanted` and is missing.
+
+        `rows` is returned unchanged if it lacks the key or time columns of the join.
+        """
         join = self._config.to_join()
         is_possible = {*join.key, join.time} <= {*rows.columns}
         return self.attach(rows) if is_possible and join.column in {*wanted} - {*rows.columns} else rows

@@ -162,7 +162,10 @@ class QuerySource:
         return self._select_partitions(df, values)
 
     def read_uncached(self, manifest: Manifest, values: Collection[str]) -> DataFrame:
-        """Read partitions without the cache, which hides the rows' files. `verify_reads` does not cover these rows."""
+        """Read partitions without the cache, because cached rows do not reveal their source files.
+
+        `verify_reads` does not cover these rows.
+        """
         return self._attach_events(self._select_partitions(self._run_query(manifest), values))
 
     def _select_partitions(self, df: DataFrame, values: Collection[str]) -> DataFrame:

@@ -61,15 +61,15 @@ class OperatorGraph(Layer):
 
     Args:
         inputs: The name, sample shape and type of each input.
-        outputs: The same for each output.
+        outputs: The name, sample shape and type of each output.
         variables: The parameters, buffers and constants.
         steps: The operator calls in evaluation mode.
         training_steps: The operator calls in training mode, if they differ.
-        cost: The multiply-adds, all operations and the activations moved, per sample.
-        branches: For a mode in which the source model tests sizes, the conditions and any other steps. The first branch
-            of a mode holds the conditions of its own steps.
+        cost: Three counts per sample: multiply-adds, total operations, and activation values moved.
+        branches: The size conditions and alternative steps, for each mode (training or evaluation) in which the source
+            model branches on tensor sizes. A mode's first branch holds the conditions for its default steps.
         groups_by_length: Whether a prediction runs the rows of each length separately, so that no list is padded.
-        scores_alone: Whether a prediction runs each row separately, because the network relates rows.
+        scores_alone: Whether a prediction runs each row separately, because the network mixes the rows of a batch.
         output_dtype: The type of the outputs, if it is not that of the parameters. "float64" keeps integers exact.
     """
 

@@ -38,8 +38,9 @@ class AudioEncoder(PackedTransformer):
     Args:
         bands: Number of frequency bands of a frame.
         positions: Maximum number of tokens, which is also the number of position embeddings.
-        padding_stride: 1 reads all tokens of the padding, as transformers does, and 0 none. A larger value k
-            approximates 1: between the first 50 and the last 10 of them, it reads every k-th, with k times the weight.
+        padding_stride: How the padding is processed. 0 skips it, and 1 processes all its tokens, as transformers does.
+            A value k > 1 approximates 1: it processes the first 50 and the last 10 padding tokens, and every k-th one
+            in between with k times the attention weight.
     """
 
     skips_padding = True
@@ -71,7 +72,11 @@ class AudioEncoder(PackedTransformer):
         return np.array([len(self._select_tokens(sample)[1]) for sample in x], np.intp)
 
     def _select_tokens(self, sample: Array) -> tuple[Array, Array, Array]:
-        """Return the frames that the convolutions read, the positions of the tokens, and their rows in that result."""
+        """Select the tokens of a sample that the transformer processes, according to `padding_stride`.
+
+        Return the input frames of the convolutions, each token's position, and each token's row in the convolutions'
+        output.
+        """
         tokens = sample.reshape(-1, 2 * self.bands)
         total = len(tokens)
         sound = int(np.flatnonzero((tokens != tokens[-1, -1]).any(axis=1)).max(initial=-1)) + 1
@@ -85,7 +90,9 @@ class AudioEncoder(PackedTransformer):
         return tokens[:computed].reshape(1, -1, self.bands), positions, rows
 
     def weigh_tokens(self, count: int, total: int) -> Array:
-        """Return for how many of a sample's `total` tokens each of its `count` tokens stands.
+        """Return the attention weight of each of the `count` tokens that were selected from a sample's `total`.
+
+        A token's weight is the number of original tokens that it represents.
 
         :meta private:
         """
@@ -125,7 +132,10 @@ class AudioEncoder(PackedTransformer):
 
 
 class _WeightedAttention(PackedAttention):
-    """Attention in which a key counts as often as the tokens that it stands for, of a sample's `total`."""
+    """Attention over subsampled padding, in which each key is weighted by the number of tokens that it represents.
+
+    `total` is the number of tokens in a sample before subsampling.
+    """
 
     net: AudioEncoder
     total: int

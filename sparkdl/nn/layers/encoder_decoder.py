@@ -40,7 +40,7 @@ class CrossAttendingTransformer(PackedTransformer):
         """
 
     def _get_source_shape(self, in_shape: Shape) -> Shape:
-        """Return a shape of the encoder's samples, for which it declares its parameters."""
+        """Return the sample shape with which the encoder's parameters are declared."""
         return (1,)
 
     def _check_attention(self) -> None:
@@ -95,7 +95,8 @@ class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
         learned_positions: Whether each of the decoder's `positions` has an embedding.
         first_position: Position of the start token, which is 2 in BART.
         relative_bias: Whether the decoder's blocks add a learned bias for each head and distance to their scores.
-        position_scale: Factor of the position embeddings. `embedding_scale` applies to their sum with the tokens'.
+        position_scale: Factor of the position embeddings. `embedding_scale` applies to the sum of the token and
+            position embeddings.
     """
 
     start_token: int = 0
@@ -128,7 +129,7 @@ class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
         return np.asarray((x > 0).sum(axis=1) - 1)
 
     def embed_positions(self, p: Params, positions: Array | int) -> Array | int:
-        """Return the embeddings of the decoder's positions, which count from 0, or 0 if it has none.
+        """Return the embeddings of these zero-based decoder positions, or 0 without `learned_positions`.
 
         :meta private:
         """
@@ -205,7 +206,7 @@ class CrossAttentionPass(TransformerPass):
     memory: Array  # the encoder's outputs (S, width) without padding, or in the backward pass their gradient
 
     def encode(self, p: Params) -> Array:
-        """Run the encoder, and set `memory`. Return its number of rows for each sample."""
+        """Run the encoder and store its outputs in `memory`. Return the number of encoder tokens of each sample."""
         y, cache = self.net._adapted_encoder.forward(_select_encoder(p), self.encoder_input, self.encoder_ctx)
         counts = self.net.encoder._count_tokens(self.encoder_input)
         is_token = np.arange(y.shape[1]) < counts[:, None]
@@ -268,7 +269,11 @@ class CrossAttentionPass(TransformerPass):
         return y
 
     def _iter_samples(self, per_query: Sequence[Array], per_key: Sequence[Array]) -> Iterator[list[Array]]:
-        """For each sample with queries, yield its views (1, heads, tokens, d) of the arrays (all tokens, heads, d)."""
+        """Split packed arrays (tokens, heads, d) by sample, and yield each sample's views (1, heads, tokens, d).
+
+        `per_query` arrays have a row per query, and `per_key` arrays a row per encoder token. Samples without queries
+        are skipped.
+        """
         counts = self._count_rows(per_query[0]), self.net.encoder._count_tokens(self.encoder_input)
         query_ends, key_ends = (np.cumsum(each)[:-1] for each in counts)
         parts = [np.split(each, query_ends) for each in per_query] + [np.split(each, key_ends) for each in per_key]

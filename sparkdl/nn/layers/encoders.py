@@ -50,7 +50,8 @@ class TextEncoder(PackedTransformer):
         segments: Whether a negative ID marks a token of a second text, which gets the second segment embedding.
         learned_positions: Whether each position has an embedding. Rotation or relative distances may replace those.
         embedding_width: If positive, the size of the embeddings, which a dense layer projects to `width` as in ELECTRA.
-        position_scale: Factor of the position embeddings. `embedding_scale` applies to their sum with the tokens'.
+        position_scale: Factor of the position embeddings. `embedding_scale` applies to the sum of the token and
+            position embeddings.
     """
 
     sparse_tables = (TOKEN_TABLE,)

@@ -113,7 +113,7 @@ class EventPooling(Layer):
 
     @cached_property
     def _scales(self) -> Array:
-        """The factor (V, 1) of each embedding. Rare values learn slowly, or they would identify the histories."""
+        """The scale (V, 1) of each embedding. It makes rare values learn slowly, so they do not memorize histories."""
         ranks = np.concatenate([np.arange(size) for size in self.sizes or (1,)])
         return FREQUENT_VALUES / (FREQUENT_VALUES + ranks[:, None])
 

@@ -103,7 +103,8 @@ class PackedAttention:
 class BiasedAttention(PackedAttention):
     """The attention of T5 and MPNet, which adds a bias for each head and distance to the scores.
 
-    `bias` (heads, 2 longest - 1) follows the distances of `bucket_distances`. `dbias`, if set, sums its gradient.
+    `bias` (heads, 2 * longest - 1) has one column per distance, in the order of `bucket_distances`. If `dbias` is set,
+    the gradient of `bias` is accumulated in it.
     """
 
     bias: Array

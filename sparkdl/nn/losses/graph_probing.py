@@ -44,7 +44,7 @@ def takes_binary_logits(loss: GraphLoss) -> bool:
 
 
 def depends_on_padding(loss: GraphLoss) -> bool:
-    """Return whether the loss of lists changes, or fails, if they are padded."""
+    """Return whether a loss over variable-length lists changes its value, or fails, when the lists are padded."""
     length, *rest = infer_joined_shape(loss._graph.inputs[:-1])
     z = np.random.default_rng(0).uniform(min(PROBABILITIES), max(PROBABILITIES), (ROWS, 2 * length, *rest))
     binary = np.indices((ROWS, length)).sum(0) % 2.0

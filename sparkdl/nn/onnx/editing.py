@@ -169,7 +169,10 @@ def keep_output(model: Any, output: str | int) -> None:
 
 
 def widen_scalars(model: Any) -> None:
-    """Reshape an ONNX model's outputs of shape (N,) to (N, 1) in place, and likewise a single input."""
+    """Reshape an ONNX model's outputs of shape (N,) to (N, 1), in place.
+
+    If the model's only input has the shape (N,), it is changed to (N, 1) as well.
+    """
     onnx = require_onnx_package()
     if [*list_inputs(model).values()] == [()]:
         x = model.graph.input[0]

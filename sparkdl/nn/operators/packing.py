@@ -66,9 +66,10 @@ def group_rows(x: Array) -> list[list[int]]:
 def divide_rows(
     arguments: Sequence[Argument], x: Array, rows: list[int], activations: int, *, has_pairs: bool
 ) -> list[list[int]]:
-    """Split the indices `rows` of x (N, width) into inference batches of bounded memory, whatever the lists' length.
+    """Split the row indices `rows` of x (N, width) into inference batches whose memory is bounded for any list length.
 
-    `activations` counts the values of a row of the typical length. `has_pairs` adds a term that is quadratic in it.
+    `activations` is the number of activation values per row at the typical list length. `has_pairs` adds a term that is
+    quadratic in the list length, as for attention.
     """
     size = 1
     start = 0

@@ -35,16 +35,16 @@ log = logging.getLogger(__name__)
 
 
 class Imported(NamedTuple):
-    """An imported module.
+    """The result of importing a PyTorch module as an operator graph.
 
     Attributes:
         graph: The network.
-        source: What was captured.
+        source: The module that was captured, with its inputs and its calling convention.
         programs: The steps of the network in evaluation and in training mode, with their source lines.
         loss: The graph of the loss, if the module computes it.
         returns_predictions: Whether the module returns the network's first output together with such a loss.
-        plain: The network without branches and buffer rules, for checkpoints that hold this form.
-        other_programs: Those of the training branches that have steps of their own, in order.
+        plain: The network without size branches and buffer updates, for checkpoints that hold this form.
+        other_programs: The programs of the training branches that have their own steps, in order.
         lost: Descriptions of the module's behavior that the graph cannot reproduce, in evaluation and in training mode.
         tails: The results of `describe_tails` in training mode.
     """

@@ -57,7 +57,11 @@ class Signature:
         return [Arrangement(inputs, call) for call in self._bind({"": slot}, set())][:1]
 
     def _bind(self, slots: Mapping[str, Slot], declared: set[str]) -> Iterator[Call]:
-        """Bind by name, in any letter case. The other slots fill the free parameters in order, or go to `**kwargs`."""
+        """Yield the candidate calls that assign `slots` to the function's parameters.
+
+        Slots are matched by name, ignoring case. The remaining slots fill the free parameters in order, or go to
+        `**kwargs`.
+        """
         spellings = {name.lower(): name for name in self.named if name not in slots}
         slots = {name if name in self.named else spellings.pop(name.lower(), name): x for name, x in slots.items()}
         matched = {name: slot for name, slot in slots.items() if name in self.named or name in declared}

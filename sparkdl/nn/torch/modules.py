@@ -54,9 +54,9 @@ class ImportedModule:
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
         read_raw_rows: Returns the first rows (N, width) of the user's data if the fit rounds them, or else None.
-        plain_net: The fit's network without branches and buffer rules.
+        plain_net: The fit's network without size branches and buffer updates.
         label_names: The names that the module's configuration gives to its classes, if any.
-        differences: How a minibatch differs from its parts, once that has been verified.
+        differences: How the results for a whole minibatch differ from those for its parts. Set by the verification.
     """
 
     def __init__(self, imported: Imported, outputs: Any) -> None:
@@ -113,7 +113,10 @@ class ImportedModule:
             vars(graph)["_initial_values"].clear()
 
     def check_slices(self, measure_lists: Callable[[], Sequence[int]]) -> None:
-        """Raise ConfigError if a slice would keep padding. `measure_lists` gives each list's greatest length."""
+        """Raise ConfigError if a slice such as `x[:, -20:]` would select padding in place of a list's elements.
+
+        `measure_lists` returns the maximum length of each variable-length input.
+        """
         if tails := self._imported.tails:
             names = [x.length_of for x in self.graph.inputs if x.varying_axis is not None]
             sizes = dict(sorted(zip(names, measure_lists(), strict=True)))  # the greatest of a shared length is last

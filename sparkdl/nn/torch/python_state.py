@@ -55,7 +55,10 @@ class PythonState:
         return {name.lstrip("."): value for name, value in pairs}
 
     def describe_lost_changes(self, program: Any) -> list[str]:
-        """Describe the changes that the exported program will not repeat. A value matters only if it is read."""
+        """Describe the module's attribute updates and random draws that the exported program will not repeat.
+
+        An updated attribute is reported only if it is also read.
+        """
         lost = [
             f"it draws from {name}, so every batch gets the same draw (use torch.rand and torch.where)"
             for name in self._drawn

@@ -90,7 +90,10 @@ def list_slice_guards(program: Any, names: dict[Any, str]) -> Iterator[tuple[int
 
 
 def describe_tails(program: Any, names: dict[Any, str]) -> Iterator[tuple[Guard, str]]:
-    """For each slice such as `x[:, -20:]`, yield a guard that no list is longer, and the message if the guard fails."""
+    """Yield (guard, error message) for each slice that takes the end of a list, such as `x[:, -20:]`.
+
+    The guard holds if no list is longer than the slice. Otherwise the slice would select the padding of shorter lists.
+    """
     for size, bounds in _list_slices(program, names):
         for start in (each for each in bounds[:1] if isinstance(each, int) and each < -1):
             harm = (

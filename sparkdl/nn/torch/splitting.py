@@ -153,7 +153,10 @@ def _compare(graph: OperatorGraph, p: ParamTree, loss: Loss, batch: tuple[Array,
 
 
 def _run(graph: OperatorGraph, p: ParamTree, inputs: Sequence[Array], rows: int = 0) -> tuple[list[Array], Any]:
-    """Run a graph in a training step of `rows` rows, or in evaluation if 0. Return its outputs and new buffers."""
+    """Run a graph on `inputs`, and return its outputs and updated buffers.
+
+    `rows` is the number of rows in the whole training step. 0 selects evaluation mode.
+    """
     rng: Any = _EqualDraws()
     trace = TracedPass()
     dtype = next((value.dtype for value in p.values()), np.dtype(np.float32))

@@ -212,7 +212,10 @@ class _Comparison:
         return error if error > ROUNDING_SHARE * self.tolerance else 0.0
 
     def _check_rows_alone(self, x: Array) -> None:
-        """Raise ConfigError if all rows give the same output when run alone, unless only a custom loss may use it."""
+        """Raise ConfigError if the rows of x, each run alone, fail or all give the same output.
+
+        The check is skipped with a custom loss, unless BatchNorm uses batch statistics in evaluation mode.
+        """
         is_custom = self.function is not None or self.imported.source.call.labels
         if is_custom and not any(step.operator == "batch_norm" and step.args[5] for step in self.graph.steps):
             return
@@ -382,7 +385,10 @@ class _Comparison:
             check_reduction(self.loss, z[: len(z) // 2], y[: len(z) // 2])
 
     def _compare_single_row(self, x: Array, y: Array) -> None:
-        """Compare the shortest row alone, which differs after a `squeeze` that drops the batch axis."""
+        """Compare the graph with the module on a batch of only the shortest row.
+
+        This detects a `squeeze` that drops the batch axis.
+        """
         row = slice(first := int(np.argmin(count_list_bytes(x))), first + 1)
         try:
             parts = split_outputs(self.graph.outputs, self._evaluate(x[row]))

@@ -54,7 +54,7 @@ class _QuantizedParameters(FrozenParameters):
 def quantize_frozen_weights(model: Model, known: Mapping[str, Any] | None = None) -> Model:
     """Return a model with the same parameter vector, whose large frozen dense matrices are int8. It is idempotent.
 
-    `known` holds the constants of an earlier result for the same weights, whose matrices are reused.
+    `known` holds the constants of a model that was quantized from the same weights. Its int8 matrices are reused.
     """
     frozen = model.layout.constants
     matrices = {name: W for name, W in (known or {}).items() if isinstance(W, Int8Matrix) and name in frozen}

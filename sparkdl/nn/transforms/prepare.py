@@ -44,7 +44,8 @@ class _Prepared(Layer):
 def prepare_network(net: Layer, p: Params, *, packs: bool = True) -> Layer:
     """Return a faster layer for scoring with the float32 parameters p, which must not change while it is in use.
 
-    Without `packs`, the layer suits a few rows: it has the least overhead, and needs no further kernels.
+    With `packs=False`, the weights are not packed. That is best for a few rows, because it has the least overhead and
+    compiles no additional kernels.
     """
     if isinstance(net, OperatorGraph):
         return _prepare_graph(net, p, packs)

@@ -195,9 +195,9 @@ def _compute_attention(
     q: Strided4, k: Strided4, v: Strided4, bias: Strided4, visible: Byte2, limits: Real1, block: int, blocked: int,
     scale: Real, P: Real4, out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
-    """Write the attention's result to `out`, and its transposed probabilities to P. The bias is transposed too.
+    """Write the attention output to `out`, and the transposed attention probabilities to P.
 
-    Both P and `bias` may be empty.
+    `bias` is also transposed. Both P and `bias` may be empty.
     """
     _, heads, keys, queries = P.shape
     n, d, dv = len(q), q.shape[3], v.shape[3]

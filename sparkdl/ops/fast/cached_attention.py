@@ -43,7 +43,10 @@ def attend_to_cache(q: Array, cache: Array, slots: Array, counts: Array, bias: A
 
 @inline
 def _locate_slots(table: Any, slots: Any, first: int, count: int) -> tuple[Any, Any, Any, Any]:
-    """Return the pointers of four entries of a table (S, h, d). The last of the `count` slots is repeated."""
+    """Return pointers to the entries `slots[first : first + 4]` of `table` (S, h, d).
+
+    Only `count` slots are valid. Positions beyond them repeat the last valid slot.
+    """
     start, size = get_pointer(table), table.shape[1] * table.shape[2]
     return (
         start + slots[min(first, count - 1)] * size,

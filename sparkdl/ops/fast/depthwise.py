@@ -3,7 +3,7 @@
 A band of image rows is copied into planes, one per SIMD vector of channels, with columns of zeros as padding.
 Register tiles then slide along the planes without bounds checks. The last vector overlaps the one before it, so it
 needs no mask. With fewer channels than lanes, a stored vector spills into the next pixels, which are written later.
-Images of very few columns do not repay that copy, and are read in place.
+Very narrow images are read in place, because the copy would cost more than it saves.
 """
 
 from __future__ import annotations

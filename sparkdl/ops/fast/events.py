@@ -1,4 +1,7 @@
-"""Numba kernels that embed, weigh and sum one event at a time. The backward pass computes h and w again."""
+"""Numba kernels for `sparkdl.ops.events`, which embed, weight and sum one event at a time.
+
+The backward pass recomputes the embeddings and the weights instead of storing them.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def pool_events_grad(
 
 
 def _pad(x: Array) -> Array:
-    """Fill the last axis up to a multiple of LANES with zeros."""
+    """Return a copy of x whose last axis is zero-padded to a multiple of LANES."""
     padded = np.zeros((*x.shape[:-1], -(-x.shape[-1] // LANES) * LANES), x.dtype)
     padded[..., : x.shape[-1]] = x
     return padded

@@ -61,9 +61,11 @@ def _multiply(x: Array, W: Array, win: Window, groups: int, b: Any, y: Array) ->
 
 @kernel
 def _multiply_groups(x: Real4, starts: Index1, taps: Index1, terms: Index1, W: Real4, b: Real1, y: Real2) -> None:
-    """Write the convolution to y. With an empty bias b, add the filter gradient for the output gradient y to W.
+    """Write the grouped convolution of x with the filters W and the bias b to y.
 
-    `starts` locates the windows in x. `taps` locates the pixels in a window, and `terms` the first group's elements.
+    If b is empty, compute the filter gradient instead: y is then the output gradient, and the result is added to W.
+    `starts` holds the offsets of the windows in x. Within a window, `taps` holds the offsets of the pixels, and `terms`
+    holds the offsets of the first group's elements.
     """
     groups, _, channels, outputs = W.shape
     pixels, f = y.shape

@@ -1,4 +1,7 @@
-"""A numba kernel that takes a few rows at a time through all layers of a member, so that they stay in the L1 cache."""
+"""Numba kernel for `sparkdl.ops.member_networks`.
+
+It passes a few rows at a time through all layers of an ensemble member, so that the activations stay in the L1 cache.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +90,7 @@ def _run_members(
 
 @inline
 def _sum_rows(table: Any, stride: int, index: Any, n: int, bias: Any, out: Any) -> None:
-    """Sum four vectors of the bias and of the table's rows `index[n]`."""
+    """Write `bias` plus the sum of the rows `index[n]` of `table` to `out`, for a width of four SIMD vectors."""
     lanes = count_lanes(table)
     a, b = load_vector(bias), load_vector(bias + lanes)
     c, d = load_vector(bias + 2 * lanes), load_vector(bias + 3 * lanes)

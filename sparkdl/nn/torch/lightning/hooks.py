@@ -1,6 +1,7 @@
 """Finding the hooks of a `LightningModule` that change its training, by reading their code and by running them.
 
-Reading covers the branches that a trial does not take. Running covers the changes that no name in the code reveals.
+Reading the bytecode covers the branches that a trial run does not take. The trial run finds the changes that the names
+in the code do not reveal.
 """
 
 from __future__ import annotations
@@ -164,7 +165,7 @@ def reads_batch_index(module: Any) -> bool:
 
 
 def _read_code(module: Any, *methods: str) -> _Code:
-    """Describe the code of methods, including that of the user's functions that they name."""
+    """Collect the names that `methods` read and assign, including in the user-defined functions that they refer to."""
     read = set(methods)
     assigned = set()
     spaces: list[Any] = [vars(cls) for cls in type(module).__mro__]

@@ -97,7 +97,7 @@ def list_predict_steps(view: Any, columns: Columns) -> list[Callable[[], Any]]:
 
 
 def list_forward_calls(view: Any, columns: Columns) -> list[Callable[[], Any]]:
-    """Return candidate calls of `forward`, one per batch structure that hooks may take and way to pass the columns."""
+    """Return candidate calls of `forward`, one for each combination of batch structure and calling convention."""
     ways: list[Callable[[Columns, list[Any]], Any]] = [
         lambda named, _: view(**named),
         lambda _, xs: view(*xs),

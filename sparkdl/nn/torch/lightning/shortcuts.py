@@ -60,7 +60,7 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         tensors: The tensors to pass in place of some numbers. Each is removed from this dict when it is used.
 
     Attributes:
-        places: The last operation that has returned each result, by the result's `id`.
+        places: Maps the `id` of each result to the last operation that returned it.
     """
 
     def __init__(

@@ -119,7 +119,7 @@ class TrainingStep:
         self._predicts_with_counters = False
 
     def list_step_values(self, epochs: int, steps: int, accumulate: int) -> Array | None:
-        """Return the numbers that the graph reads in each epoch and step of a fit, if it reads any."""
+        """Return the `CounterTable` values for each epoch and step of a fit, or None if the graph reads none."""
         if self.table is None or self._form is None or not self.table.columns:
             return None
         with isolate(self._view), self._mute(self._form):
@@ -293,7 +293,10 @@ class TrainingStep:
             )
 
     def _check_predictions(self, form: Form, columns: Columns, labels: Any) -> None:
-        """Detect if predictions depend on Lightning's counters. Raise ValueError if the graph cannot follow that."""
+        """Detect whether predictions depend on Lightning's counters, such as `current_epoch`.
+
+        Raise ValueError if the imported graph cannot reproduce that dependence.
+        """
         assert self.table is not None
         seen = []
         for counters in (form.counters, *(Counters(n, n, n) for n in (0, 1, LATE_STEP))):
