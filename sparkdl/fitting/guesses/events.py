@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import re
 from collections.abc import Iterator, Mapping
@@ -25,7 +24,9 @@ from sparkdl.errors import ConfigError, DataError
 
 log = logging.getLogger(__name__)
 
-AGE = "age"  # the field that `attach_events` adds
+AGE = "age"
+# The events of `attach_events` start with their time and their age, which gains underscores if a field has its name.
+ATTACHED_AGE = re.compile(r"age_*")
 TIME_NAME = re.compile(r"(?i)(.*[_ .])?(time|timestamp|ts|t|date|datetime|epoch)(_[mun]?s)?|.*_at")
 ROW_TIME_NAME = re.compile(
     r"(?i)date|datetime|day|ds|dt|month|now|time|timestamp|ts|week|(as_?of|cutoff|prediction|reference|snapshot).*"
@@ -131,14 +132,17 @@ def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row
     days = {key: _read(read_days, events[key]) for key in groups["times"]}
     times = sorted(days, key=lambda key: (np.isnan(days[key]).sum(), np.nansum(days[key]), key))
     age = given.age
-    if not age and AGE in groups["numbers"]:
-        ages = _read(read_numbers, events[AGE])
+    first, second, *_ = *events, ""
+    candidate = second if first in days and ATTACHED_AGE.fullmatch(second) else AGE
+    if not age and candidate in groups["numbers"]:
+        ages = _read(read_numbers, events[candidate])
         # Unlike a person's age, that of an event falls as its time rises.
-        agreeing = [key for key in times if not ((np.diff(ages) * np.diff(days[key]) > 0) & (np.diff(row) == 0)).any()]
-        # `attach_events` puts the event's own time directly before its age.
-        agreeing.sort(key=lambda key: (key, AGE) not in itertools.pairwise(events))
+        trends = {key: (np.sign(np.diff(ages)) * np.sign(np.diff(days[key])))[np.diff(row) == 0] for key in times}
+        agreeing = [key for key in times if not (trends[key] > 0).any()]
+        attached = first if candidate == second else ""
+        agreeing.sort(key=lambda key: (np.isnan(days[key]).sum(), -(trends[key] < 0).sum(), key != attached))
         is_elapsed = np.count_nonzero(ages < 0) <= np.count_nonzero(ages > 0) and (agreeing or not times)
-        age = AGE if is_elapsed else ""
+        age = candidate if is_elapsed else ""
         times = list(dict.fromkeys([*agreeing, *times])) if is_elapsed else times
     numbers, categories = (tuple(sorted(set(groups[group]) - {age})) for group in ("numbers", "categories"))
     return replace(given, numbers=numbers, categories=categories, times=tuple(times), age=age)

@@ -267,6 +267,47 @@ def test_an_attached_time_that_has_not_yet_come_is_missing(write):
     assert np.abs(earlier - later).min() > 1e-5
 
 
+@pytest.mark.parametrize(
+    ("write", "fields"),
+    [
+        (lambda t: t, {"age": 35}),
+        (lambda t: t, {"Age": 35}),
+        (lambda t: t.dt.date, {}),
+        (lambda t: t.dt.date.astype(str), {}),
+    ],
+)
+def test_a_return_later_in_the_day_is_missing_beside_an_age_or_as_a_date(write, fields):
+    mornings = pd.Series(pd.date_range(START + timedelta(hours=9), periods=40))
+    rows = pd.DataFrame({"id": range(40), "day": mornings, "y": [0, 1] * 20})
+
+    def attach(hours):
+        returned = write(mornings + pd.to_timedelta(hours, "h"))
+        orders = pd.DataFrame({"id": rows.id, "ts": mornings - timedelta(days=9), "returned": returned, **fields})
+        return sparkdl.attach_events(rows, orders, key="id", time="day", event_time="ts")[["events", "y"]]
+
+    model = fit(attach(-3 * np.arange(1, 41)), "mlp")
+    today, later, yesterday = (model.predict(attach(hours)) for hours in (8, 200, -24))
+    np.testing.assert_allclose(today, later, atol=1e-6)
+    assert np.abs(yesterday - later).min() > 1e-5
+
+
+def test_the_time_of_an_event_is_not_the_field_before_its_age():
+    def order(age, returned):
+        return {"ts": START - timedelta(age), "returned_at": START + timedelta(returned), "age": float(age)}
+
+    rows = pd.DataFrame({"orders": [[order(20, 3), order(5, 4 + i)] for i in range(40)], "y": [0, 1] * 20})
+    assert get_kind(fit(rows, "mlp")).age_fields == ("age", "ts", "returned_at")
+
+
+def test_an_event_with_the_date_of_the_row_may_follow_it():
+    now = START + timedelta(hours=9)
+    orders = [{"at": (now - timedelta(days)).date(), "amount": days} for days in (2, 1, 0)]
+    rows = pd.DataFrame({"now": now, "orders": [orders[:1], orders[:2], orders] * 10, "y": [0, 1] * 15})
+    one, two, three = fit(rows, "mlp", spec=TIMED).predict(rows[:3])
+    np.testing.assert_allclose(two, three, atol=1e-6)
+    assert np.abs(one - two).min() > 1e-5
+
+
 def test_events_on_both_sides_of_an_undeclared_time_are_refused():
     rows = pd.DataFrame(draw_rows(60)).assign(now=lambda rows: rows.now - pd.Timedelta(days=20))
     with pytest.raises(ConfigError, match='time = "now"'):

@@ -20,7 +20,8 @@ from sparkdl._base.fields import COUNT
 from sparkdl._base.inputs import split_histories
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_number
+from sparkdl.data.event_join.plan import ISO_DATE
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.quantities import count_time_units, is_time_span
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -48,8 +49,8 @@ class Events(VariableLengthKind):
     """A history of events: a list of structs whose fields are numbers, Booleans, categories or times.
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
-    With neither, the lists must be oldest first. Times without a zone count as UTC. If no field is listed, `fit` infers
-    the fields and the matches.
+    With neither, the lists must be oldest first. Times without a zone count as UTC, and a date is past only when its
+    day has ended. If no field is listed, `fit` infers the fields and the matches.
 
     Args:
         time: The feature column with the time at which the row is predicted. Events that may be at or after that time
@@ -154,15 +155,17 @@ class Events(VariableLengthKind):
             now = np.full(len(values), np.nan)
             np.fmax.at(now, row, ages[0])
         ages = [] if now is None else [now[row] - days for days in ages]
-        is_late = ~(ages[0] > 0) if self.time and ages else np.zeros(len(row), bool)
+        spans = [_measure_spans(events.get(key)) for key in self.times]
         if self.time:
-            ages = [np.where(days > 0, days, np.nan) for days in ages]
+            ages = [np.where(days > span, days, np.nan) for days, span in zip(ages, spans, strict=True)]
+        is_late = np.isnan(ages[0]) if self.time and ages else np.zeros(len(row), bool)
         if self.age:
             elapsed = read(self.age, read_numbers)
             if len(ages) > 1:
                 # The age of the row's own time, on the scale of `ages`.
                 present = ages[0] - _count_days(elapsed, events.get(self.times[0]))
-                ages[1:] = [np.where(days > present + TIME_TOLERANCE, days, np.nan) for days in ages[1:]]
+                for days, span in zip(ages[1:], spans[1:], strict=True):
+                    days[~(days > present + np.maximum(span, TIME_TOLERANCE))] = np.nan
             ages.insert(0, elapsed)
             is_late |= elapsed < 0
         if is_late.any():
@@ -252,6 +255,14 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
     kind = Time(zone="UTC")
     times = kind.read(kind.resolve_column(name, values.type), values, missing, problems)
     return np.where(times == NO_TIME, np.nan, times / DAY)
+
+
+def _measure_spans(times: pa.Array | None) -> Array | float:
+    """Return how many days after each time the moment that it stands for may be: almost 1 for a date, otherwise 0."""
+    if times is not None and is_text(times.type):
+        is_date = pc.match_substring_regex(times.cast(pa.large_string()), ISO_DATE).fill_null(False)
+        return np.asarray(is_date) * (1 - TIME_TOLERANCE)
+    return 1 - TIME_TOLERANCE if times is not None and pa.types.is_date(times.type) else 0.0
 
 
 def _count_days(ages: Array, times: pa.Array | None) -> Array:
