@@ -26,7 +26,7 @@ _SECRET_NAME = re.compile(
 # Settings about credentials that are not credentials, such as `aws_skip_signature` or `federated_token_file`.
 _PUBLIC_NAME = re.compile(r"skip.signature|kms.key.id|bucket.key|[._-](file|path|provider|type|enabled)$", re.I)
 _URL = re.compile(r"\b(\w+)(://[^\s\"<>]+)")
-_URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[;?][^@]*=)([^?]+|[^/]+|[^=]+|(?!\d+/).+)(?=@)")
+_URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[;?][^@]*=)([^?]+(?:\?[^=]*)?|[^/]+|[^=]+|(?!\d+/).+)(?=@)")
 # `a:12/x@b` is either user:password@host or host:port/path. It counts as a password except in these forms.
 _HOST_AND_PORT = re.compile(
     r"(\w*hdfs|viewfs|alluxio|ofs)://[\w.-]+:\d+/|https?://([\w.-]+:(80|443)|(localhost|[\w-]+\.[\w.-]+):\d{4,5})/"

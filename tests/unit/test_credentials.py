@@ -72,6 +72,7 @@ def test_url_passwords_with_a_slash_are_masked(url, password):
         ("postgresql://me:{}@db/x?sslmode=require", "2024?summer"),
         ("postgresql://me:{}@db/x", "2024;summer"),
         ("postgresql://me:{}@db/x", "su/mm?e=r"),
+        ("postgresql://me:{}@db/x?user=me@corp", "s@u/mm?er"),
     ],
 )
 def test_url_passwords_that_resemble_a_port_or_a_query_are_masked(url, password):
