@@ -79,8 +79,8 @@ def read_array(recording: Mapping[str, Any]) -> Array:
     samples = np.stack(list(samples)) if samples.dtype == object and len(samples) else samples
     frames = np.atleast_2d(samples).astype(np.float32)
     frames = frames.T if samples.ndim == 1 or len(frames) < frames.shape[1] else frames
-    if samples.dtype == np.uint8:
-        return frames / 128 - 1
+    if samples.dtype in (np.int8, np.uint8):
+        return frames / 128 - (samples.dtype == np.uint8)
     peak = np.abs(frames).max(initial=0)
     is_scaled = samples.dtype.kind == "f" and not peak > MAX_FLOAT_PEAK
     return frames if is_scaled else frames / next((scale for scale in FULL_SCALES if peak <= scale), peak)

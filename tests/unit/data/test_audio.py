@@ -119,6 +119,7 @@ def test_memory_does_not_grow_with_the_length(tmp_path):
     [
         lambda x: (x * 2**15).astype(np.int16),
         lambda x: (x * 2**31).astype(np.int32),
+        lambda x: (x * 2**7).astype(np.int8),
         lambda x: (x * 2**7 + 128).astype(np.uint8),
         lambda x: (x * 2**15).round(),
         lambda x: pa.array([1.5 * x, 0.5 * x]),
