@@ -59,6 +59,10 @@ MAX_K = 1 << 31  # no list is longer, and sums with it do not overflow
 ENTRY_BYTES = 8  # at least, for the id and the score of a listed item
 VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
 VALID_SHARE = 0.25
+MOSTLY_REPEATS = (
+    "most events repeat an item of their user, but the model recommends only items that are new to a user. To predict "
+    "repeats too, set interactions.repeats = true"
+)
 SIZES_SCHEMA = pa.schema([(name, pa.int64()) for name in ("users", "events", "rows")])
 
 
@@ -117,11 +121,14 @@ class Recommendation(HistoryTask[Interactions]):
             kind = previous.catalog.ids.type
             window = previous._effective_spec.window
         spec = replace(spec, time_format=spec.time_format or _detect_time_format(data, spec))
-        if anonymous := count_rows(data) - count_rows(drop_nulls(data, spec.user)):
+        events = count_rows(drop_nulls(data, spec.user))
+        if anonymous := count_rows(data) - events:
             inform(log, "skipping %s events without a value in column %r", f"{anonymous:,}", spec.user)
         pairs = self.map_users(data, partial(_list_distinct_items, spec, kind), pa.schema([("item", kind)]))
         counted = count_values(pairs, "item")
         counted = counted.set_column(0, "value", counted["value"].cast(kind))
+        if not spec.repeats and spec.rating is None and 2 * pc.sum(counted["count"], min_count=0).as_py() < events:
+            inform(log, MOSTLY_REPEATS)
         catalog = Catalog.from_counts(counted, None if previous is None else previous.catalog)
         count = partial(_count_examples, replace(spec, window=window), catalog)
         sizes = collect(self.map_users(data, count, SIZES_SCHEMA))

@@ -308,3 +308,10 @@ def test_new_item_numbers_are_no_drift(spark, tmp_path):
         report = lake.check_data_quality(lake.read_training_window(manifest, window), window, None)
     assert report.rows == {"0": 120}
     assert report.now["item"].low is None  # no range is recorded to compare later ids with
+
+
+@pytest.mark.parametrize(("copies", "repeats", "is_told"), [(3, False, True), (3, True, False), (1, False, False)])
+def test_a_fit_tells_if_it_ignores_most_events_as_repeats(caplog, copies, repeats, is_told):
+    events = pa.Table.from_pandas(pd.concat([make_events()] * copies), preserve_index=False)
+    Recommendation(dataclasses.replace(SPEC, repeats=repeats)).fit_state(events, None)
+    assert ("interactions.repeats = true" in caplog.text) is is_told
