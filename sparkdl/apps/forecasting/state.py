@@ -26,6 +26,7 @@ MAX_NEGATIVE_SHARE = 0.05  # of the values, such as returns, in data that otherw
 MAX_INSTANTS = 400  # of a chunk, from which the time zone of local days is found
 MIN_ONES = 10  # with MIN_SHARE_OF_ONES, enough counts of 1 to expect counts of 0 too
 MIN_SHARE_OF_ONES = 0.05
+MAX_STRAYS = 0.05  # zeros, returns and fractions per count of 1; complete counts have far more zeros
 MIN_MISSING_SHARE = 0.05  # of the steps; fewer zeros hardly change a forecast
 MIN_WINDOW = 16
 MAX_WEEK = 336  # steps; up to this many, the window covers a week
@@ -66,7 +67,7 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     if not is_regular:
         summarize(data, spec, partial(_reject_uneven_steps, spec, frequency, time_format))
     if _may_lack_zeros(parts, values):
-        _reject_missing_steps(data, spec, frequency, time_format, values)
+        _reject_missing_steps(data, spec, frequency, time_format, sum(part["rows"] for part in parts))
     season = spec.season or frequency.season
     if season is None:
         correlations = summarize(data, spec, partial(_correlate_chunk, spec, frequency, time_format))
@@ -138,19 +139,19 @@ def _summarize_chunk(
 
 
 def _may_lack_zeros(parts: list[dict[str, Any]], values: int) -> bool:
-    """Return whether the targets are counts that are often 1, but never 0 or null, as in a log of sales."""
-    rows, counts, ones = (sum(part[key] for part in parts) for key in ("rows", "counts", "ones"))
-    return bool(rows == counts and ones >= max(MIN_ONES, MIN_SHARE_OF_ONES * values))
+    """Return whether the targets are counts that are often 1, but hardly ever 0, as in a log of sales."""
+    counts, ones = (sum(part[key] for part in parts) for key in ("counts", "ones"))
+    return bool(values - counts <= MAX_STRAYS * ones and ones >= max(MIN_ONES, MIN_SHARE_OF_ONES * values))
 
 
-def _reject_missing_steps(data: Frame, spec: TimeSeries, frequency: Frequency, time_format: str, values: int) -> None:
+def _reject_missing_steps(data: Frame, spec: TimeSeries, frequency: Frequency, time_format: str, rows: int) -> None:
     """Raise ConfigError if many steps have no row, because those may be either zeros or gaps."""
     steps = sum(summarize(data, spec, partial(_count_steps, spec, frequency, time_format)))
-    if (share := 1 - values / steps) >= MIN_MISSING_SHARE:
+    if (share := 1 - rows / steps) >= MIN_MISSING_SHARE:
         raise ConfigError(
-            f"column {spec.target!r} is often 1 and never 0, and {share:.0%} of the time steps have no row. If those "
-            f'are zeros, set aggregate="sum" and frequency="{str(frequency).partition("-")[0]}". If their values are '
-            'unknown, set aggregate="mean" instead.'
+            f"column {spec.target!r} is often 1 but hardly ever 0, and {share:.0%} of the time steps have no row. "
+            f'If those are zeros, set aggregate="sum" and frequency="{str(frequency).partition("-")[0]}". If their '
+            'values are unknown, set aggregate="mean" instead.'
         )
 
 

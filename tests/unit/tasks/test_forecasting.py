@@ -398,6 +398,10 @@ def test_counts_without_their_zeros_are_refused():
     sold = rows.filter(sales > 0)
     with pytest.raises(ConfigError, match='aggregate="sum" and frequency="1D"'):
         Forecasting(TimeSeries(None, "day", "sales", 7)).fit_state(sold, None)
+    for stray in (np.nan, -1, 0):
+        spoiled = sold.set_column(1, "sales", pa.array(np.append(stray, sales[sales > 0][1:])))
+        with pytest.raises(ConfigError, match="hardly ever 0"):
+            Forecasting(TimeSeries(None, "day", "sales", 7)).fit_state(spoiled, None)
     for aggregate in ("sum", "mean"):
         spec = TimeSeries(None, "day", "sales", 7, frequency="D", aggregate=aggregate)
         assert Forecasting(spec).fit_state(sold, None).state["season"] == 7
