@@ -27,13 +27,11 @@ from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.lengths import RowLengths
 from sparkdl.data.text.values import max_batch_rows
-from sparkdl.data.threshold import DecisionThreshold
+from sparkdl.data.threshold import DecisionThreshold, find_evident_positive
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
-
-AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
 
 TargetScale = tuple[tuple[float, ...], tuple[float, ...]]
 
@@ -91,18 +89,14 @@ class DataInfo:
         return () if self.labels is None else self.labels.classes
 
     @property
-    def default_positive(self) -> int:
-        """The index of the positive class, unless a threshold names one.
-
-        It is 1, except for two sorted names such as "fraud" and "normal", where the first is the rarer one.
+    def positive(self) -> int:
+        """The index of the positive class: the one that the threshold names, else the evident one, else 1.
 
         :meta private:
         """
-        if len(self.classes) != 2 or not self.class_counts:
-            return 1
-        first, second = self.classes
-        is_open = isinstance(second, str) and str(first) < second and second.lower() not in AFFIRMATIVE
-        return 0 if is_open and self.class_counts[0] < self.class_counts[1] else 1
+        if self.threshold is not None and self.threshold.positive is not None:
+            return self.threshold.positive
+        return 0 if find_evident_positive(self.classes, self.class_counts) == 0 else 1
 
     @property
     def train_rows(self) -> int:

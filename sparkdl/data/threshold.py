@@ -1,12 +1,16 @@
-"""The threshold that turns a model's scores into decisions."""
+"""The threshold that turns a model's scores into decisions, and the class that a decision is about."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Label
+
+AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
+RARE_SHARE = 0.4  # of the rows; closer to a half, the rarer class would change from one sample to the next
 
 
 @dataclass(frozen=True)
@@ -45,3 +49,17 @@ class DecisionThreshold:
         chosen = scores.argmax(axis=1)[:, None] == np.arange(scores.shape[1])
         decisions = (chosen[:, 1].reshape(p.shape) if is_single else chosen).astype(p.dtype)
         return np.where(np.isnan(p), p, decisions)
+
+
+def find_evident_positive(classes: Sequence[Label], counts: Sequence[int] | None) -> int | None:
+    """Return the index of the positive one of two classes, or None if neither their names nor their counts tell.
+
+    The second class is positive if it is a number, a Boolean or a word such as "yes", or if the user has ordered the
+    classes. Of two other names, such as "fraud" and "normal", the clearly rarer one is positive.
+    """
+    if len(classes) != 2:
+        return None
+    first, second = classes
+    if not (counts and isinstance(second, str) and str(first) < second and second.lower() not in AFFIRMATIVE):
+        return 1
+    return int(np.argmin(counts)) if min(counts) < RARE_SHARE * sum(counts) else None

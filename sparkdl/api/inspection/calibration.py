@@ -169,19 +169,21 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
     if list_heads(model.loss):
         raise ConfigError(f"Calibration requires one label; got {scorer.data.spec.label_name}. Call evaluate.")
     try:
-        metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
+        metrics = MetricSet(model.loss, (_ProbabilityHistogram(scorer.data.positive),), model.out_shape)
     except ValueError as e:
         raise ConfigError(f"Calibration requires a classifier with two classes. {e}") from e
     reducer = functools.partial(sum_metrics, metrics, len(scorer.data.classes))
     sums, *_ = sum_over_data_shards(scorer, data, reducer, metrics.accumulator_size, workers)
-    return Calibration((scorer.classes or (0, 1))[1], sums[-3 * BINS :].reshape(3, BINS))
+    return Calibration((scorer.classes or (0, 1))[scorer.data.positive], sums[-3 * BINS :].reshape(3, BINS))
 
 
 @dataclass(frozen=True)
 class _ProbabilityHistogram(Metric):
-    """Metric that bins predicted probabilities, and counts the negative and positive rows in each bin."""
+    """Metric that bins the probabilities of the class `positive`, and counts the negative and positive rows per bin."""
 
     target = "classes"
+
+    positive: int
 
     @property
     def name(self) -> str:
@@ -194,6 +196,8 @@ class _ProbabilityHistogram(Metric):
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         p = pred[:, -1].astype(np.float64)
+        if self.positive == 0:
+            p, y = 1 - p, 1 - y
         bins = (p * BINS).astype(np.int64).clip(0, BINS - 1)
         acc[: 2 * BINS] += np.bincount(y * BINS + bins, w, 2 * BINS)
         acc[2 * BINS :] += np.bincount(bins, w * p, BINS)

@@ -51,7 +51,7 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     metrics = bind_functions(metrics, scorer.data.classes)
     classes = len(scorer.data.classes)
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
-    metric_set = replace(metric_set, threshold=scorer.data.threshold, positive=scorer.data.default_positive)
+    metric_set = replace(metric_set, threshold=scorer.data.threshold, positive=scorer.data.positive)
     size = metric_set.accumulator_size + MAX_VALUES * len(metric_set.function_metrics)
     reducer = functools.partial(sum_metrics, metric_set, classes)
     sums, unseen_rows, info = sum_over_data_shards(scorer, data, reducer, size, workers)

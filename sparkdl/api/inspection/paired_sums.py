@@ -105,8 +105,9 @@ class MultiModelEvaluator:
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
         shared_columns |= {"tags": targets.spec.tags, "label_classes": targets.spec.label_classes}
         specs = tuple(replace(m.scorer.data.evaluation_spec, **shared_columns) for m in models)
-        # All models score the same class, even if they disagree on which is the rarer one.
-        positive = next((m.data.default_positive for m in models if m.data.classes == targets.classes), 1)
+        # All models score one class, even if they disagree on which is positive. A threshold names it best.
+        ranked = sorted((m.data for m in models), key=lambda data: data.threshold is None)
+        positive = next((data.positive for data in ranked if data.classes == targets.classes), 1)
         metric_sets = []
         for m in models:
             shape = m.scorer.bound_task.align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]

@@ -47,9 +47,7 @@ def describe_performance(scorer: Scorer, evaluate: Evaluate, metrics: tuple[Metr
 def _find_positive(scorer: Scorer) -> int | None:
     if not scorer.bound_task.takes_threshold(scorer.model, scorer.data) or not scorer.classes:
         return None
-    if scorer.data.threshold is not None:
-        return scorer.data.threshold.positive
-    return scorer.data.default_positive if len(scorer.classes) == 2 else None
+    return scorer.data.positive if scorer.data.threshold is not None or len(scorer.classes) == 2 else None
 
 
 def _select_scalars(results: dict[str, Any]) -> dict[str, float]:

@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.threshold import DecisionThreshold
+from sparkdl.data.threshold import DecisionThreshold, find_evident_positive
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train.metrics.histogram import BINS, ScoreHistogram, get_bin_edges
 
@@ -74,7 +74,7 @@ def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
             known = ", ".join(map(repr, classes[:10])) or "it has none, so omit positive"
             raise ConfigError(f"positive must be one of the model's classes ({known}); got {label!r}.")
         return classes.index(label)
-    if classes and not (len(classes) == 2 and scorer.data.default_positive == 1):
+    if classes and find_evident_positive(classes, scorer.data.class_counts) != 1:
         raise ConfigError(
             f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
             f"it, as in positive={classes[0]!r}."

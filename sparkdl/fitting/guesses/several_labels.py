@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -10,11 +11,12 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.label_kinds.mixed import merge_classes
+from sparkdl.data.label_kinds.mixed import fold_class, merge_classes
 from sparkdl.data.source.base import Source
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text_labels import split_numbers_and_words
+from sparkdl.data.threshold import find_evident_positive
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.labels import collect_distinct
 from sparkdl.fitting.guesses.selection import Selection
@@ -128,4 +130,10 @@ def _collect_classes(source: Source, spec: DataSpec, name: str) -> tuple[Any, ..
             f"The label {name!r} must have 2 to {MAX_CLASSES:,} classes; got {count}. Remove it from the labels, or "
             f'set task={{"{name}": "regression"}} if it holds amounts.'
         )
-    return classes
+    if len(classes) != 2 or name in spec.label_classes or not isinstance(classes[1], str):
+        return classes
+    # A label's output and metrics are those of its second class.
+    batches = source.sample_uniformly([name], SAMPLE_ROWS)
+    sampled = Counter(fold_class(label) for batch in batches for label in batch[name].to_pylist())
+    positive = find_evident_positive(classes, [sampled[fold_class(label)] for label in classes])
+    return classes[::-1] if positive == 0 else classes

@@ -55,7 +55,7 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
         model = Model(built, loss, info.shape)
         task.check_output_shape(loss, model.out_shape, info)
         chosen = tuple(metrics) or task.choose_metrics(loss)
-        return model, MetricSet(loss, chosen, model.out_shape, positive=info.default_positive), info
+        return model, MetricSet(loss, chosen, model.out_shape, positive=info.positive), info
     except ValueError as e:
         labels = f" The {len(info.classes)} classes are {info.labels.label_preview}." if info.labels else ""
         reason = str(e)

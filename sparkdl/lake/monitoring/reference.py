@@ -127,7 +127,7 @@ def create_label_scorer(model: TrainedModel, config: Config) -> OutcomeScorer | 
         return OutcomeScorer(metrics, labels, stored.shape, mask_values=stored.values)
     weights = getattr(unwrap_loss(loss), "class_weights", None)
     metrics = MetricSet(loss, (choose_metric(model, config.evaluation),), shape, threshold=model.data.threshold)
-    metrics = replace(metrics, positive=model.data.default_positive).allow_unseen(model.data.classes)
+    metrics = replace(metrics, positive=model.data.positive).allow_unseen(model.data.classes)
     floored = None if weights is None else np.maximum(weights, MIN_CLASS_WEIGHT)
     has_tags = task.is_classification and not Scorer(model.model, model.params, model.data).classes
     return OutcomeScorer(metrics, labels, loss.infer_prediction_shape(shape) or (1,), floored, has_tags=has_tags)

@@ -196,8 +196,7 @@ class MetricSet:
         unseen: The classes that the targets may have, but not the model. Their rows count as errors, and are left out
             of the loss and of other values that need the probability of the true class.
         threshold: The decision threshold that turns probabilities into classes or tags, for metrics such as precision.
-            It also says which of two classes is positive.
-        positive: The index of the positive one of two classes, if there is no threshold.
+        positive: The index of the positive one of two classes.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -380,8 +379,7 @@ class MetricSet:
         """Return a metric's predictions and targets. A label-based metric gets thresholded, one-hot predictions."""
         if self.threshold is not None and (_takes_classes(metric) or getattr(metric, "takes_decisions", False)):
             pred = self.threshold.decide(pred)
-        positive = self.positive if self.threshold is None else self.threshold.positive
-        scores_first = positive == 0 and math.prod(pred.shape[1:]) <= 2 and not has_choices(self.loss)
+        scores_first = self.positive == 0 and math.prod(pred.shape[1:]) <= 2 and not has_choices(self.loss)
         if scores_first and isinstance(metric, PerClassMetric):
             return 1 - pred, np.where(y <= 1, 1 - y, y)  # these metrics score the second of two classes
         return pred, y

@@ -224,3 +224,21 @@ def test_without_a_threshold_the_metrics_score_the_positive_class(names, positiv
     assert model.verdict.metrics["recall"] == expected
     compared = sparkdl.compare({"a": model, "b": model}, test)
     assert compared.metrics["b"]["recall"] == expected
+    assert model.calibration(test).label == positive
+    assert model.calibration(test).compute_threshold_metrics([0.5])[0].recall == expected
+
+
+@pytest.mark.parametrize("cats", [290, 310])
+def test_of_two_balanced_names_the_second_is_positive_and_a_threshold_must_name_one(cats):
+    rows = TRAIN.assign(y=np.where(TRAIN.x.rank(method="first") <= cats, "cat", "dog"))
+    model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(("x",), "y"), valid=rows, **QUICK)
+    assert model.calibration(rows).label == "dog"
+    with pytest.raises(ConfigError, match="needs a positive class"):
+        model.with_threshold(0.3)
+
+
+def test_models_with_and_without_a_threshold_are_compared_on_one_class():
+    model = fit("y")
+    metrics = sparkdl.compare({"a": model, "b": model.with_threshold(0.5, positive=False)}, TEST).metrics
+    expected = pytest.approx(f1_score(TEST.y, model.predict_labels(TEST), pos_label=False))
+    assert (metrics["a"]["f1"], metrics["b"]["f1"]) == (expected, expected)

@@ -196,3 +196,11 @@ def test_a_candidate_with_a_new_class_is_compared_with_production(known):
         verdict = check_safety(candidate, champion, holdout, PromotionRulesConfig(confidence=0.05), adds_class=True)
         assert verdict.score.champion == pytest.approx(expected, rel=1e-4)
         assert (verdict.score.challenger > 1, bool(verdict.reasons)) == (is_worse, is_worse)
+
+
+def test_the_rarer_of_two_names_is_a_labels_positive_class():
+    rows = ROWS.assign(state=np.where(ROWS.seconds > ROWS.seconds.quantile(0.8), "fraud", "normal"))
+    model = fit_quickly(rows.sort_values("state"), label=["seconds", "state"], epochs=10)
+    assert model.targets == ("seconds", "state_fraud")
+    is_found = model.predict(rows)[rows.state == "fraud", 1] > 0.5
+    assert model.evaluate(rows, metrics=["recall"])["recall/state"] == pytest.approx(is_found.mean())
