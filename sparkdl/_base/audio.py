@@ -101,7 +101,7 @@ def _rewind(recording: bytes | BinaryIO) -> BinaryIO:
 
 
 def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
-    """Yield blocks of one channel, each after its sampling rate."""
+    """Yield (sampling rate, samples) for each block of a recording, with the channels mixed into one."""
     if isinstance(recording, Mapping):
         samples = read_array(recording)
         for start in range(0, len(samples), BLOCK_FRAMES):

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def chunk_files(
     args: argparse.Namespace, model: TrainedModel, files: FileDataset, output: PredictionOutputOptions
 ) -> tuple[FileDataset, PredictionOutputOptions]:
-    """Return local files that are read as windows, and the output that keeps the columns of those."""
+    """Return a reader of the local files that yields one row per window, and the output options for those rows."""
     chunker, source, output = _prepare(args, model, files.schema.names, output)
 
     def split(batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -43,7 +43,7 @@ def chunk_files(
 def chunk_rows(
     args: argparse.Namespace, model: TrainedModel, rows: DataFrame, output: PredictionOutputOptions
 ) -> tuple[DataFrame, PredictionOutputOptions]:
-    """Return the windows of a Spark DataFrame, and the output that keeps the columns of those."""
+    """Return a Spark DataFrame with one row per window, and the output options for those rows."""
     from sparkdl.data.spark.columns import quote_column
 
     chunker, source, output = _prepare(args, model, rows.columns, output)

@@ -59,7 +59,7 @@ def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, outp
 
 
 def _count_rows(cost: RowCost, files: FileDataset) -> tuple[int, float]:
-    """Return the number of rows, and their `RowCost.count_short_rows`."""
+    """Return the number of rows in the files, and the number of short rows that would cost as much to score."""
     rows = chars = 0
     for batch in files.batches():
         rows += batch.num_rows

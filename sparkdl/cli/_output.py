@@ -128,7 +128,7 @@ def pin_job(
 
 
 def _pin_source(path: str, options: Mapping[str, Any]) -> Callable[[], None]:
-    """Pin an input. A client of Spark Connect may lack the credentials of a remote path, so the server lists it."""
+    """Fix the list of an input's files. Spark Connect's server lists them, as its client may lack credentials."""
     if is_remote(path) and (spark := get_active_session()) is not None:
         from sparkdl.data.spark.server_files import pin_input_on_server
         from sparkdl.spark.jobs import is_connect_session

@@ -44,7 +44,7 @@ def list_cycles(frequency: Frequency, season: int) -> list[Cycle]:
 
 
 def _count_by_day(count_cells: Callable[[Array], Array], clock: Array) -> Array:
-    """Call `count_cells` once for each day, because calendar arithmetic is slow and series share their days."""
+    """Return `count_cells(clock)`, computed once per day, because calendar arithmetic is slow and days repeat."""
     days = clock // DAY
     if not days.size or np.ptp(days) >= days.size:
         return count_cells(clock)

@@ -2,7 +2,7 @@
 
 Outputs have the shape (N, 3, H): the median, and the distances to the 10 % and 90 % quantiles before a softplus.
 Targets have the shape (N, 3 * H + 4): the scaled values, trend forecasts and last values, then the columns `IS_IDLE`,
-`CHANGE`, `MASE_FACTOR` and `NAIVE_MASE`. Models that are not robust have only the values and the last three columns.
+`CHANGE`, `MASE_FACTOR` and `NAIVE_MASE`. Stored models without `is_robust` have only the values and three columns.
 """
 
 from __future__ import annotations

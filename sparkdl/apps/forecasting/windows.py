@@ -60,7 +60,7 @@ class Windows(NamedTuple):
 
 
 def is_robust(state: Mapping[str, Any]) -> bool:
-    """Return whether a model uses the calendar, spike removal and the simple forecasts."""
+    """Return whether a forecaster uses calendar effects, spike removal and baseline forecasts, as new fits do."""
     return bool(state.get("is_robust"))
 
 

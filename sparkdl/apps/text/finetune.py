@@ -123,10 +123,10 @@ def match_columns_to_encoders(net: Layer, info: DataInfo) -> list[str]:
 def keep_checkpoint_pairing(
     net: Layer, info: DataInfo, matched: list[str], recorded: Sequence[str] | None
 ) -> list[str]:
-    """Return the prefixes with which a checkpoint was trained, and warn if a column has another's encoder.
+    """Return the encoder layer that each column had in a checkpoint, and warn if that differs from `matched`.
 
-    Checkpoints omit frozen weights, so each layer must get the same ones again. If no prefixes are
-    recorded, the columns are paired with the layers in forward order.
+    Checkpoints omit frozen weights, so each layer must get the same ones again. Layers are named by their
+    prefixes. If none are `recorded`, the columns are paired with the layers in forward order.
     """
     used = list(recorded or find_encoders(net, info.shape))
     if used == matched or sorted(used) != sorted(matched):

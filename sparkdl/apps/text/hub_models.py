@@ -78,7 +78,7 @@ def load_finished_model(
 
 
 def assemble_classifier(net: nn.Layer, loss: nn.Loss, info: DataInfo, weights: Mapping[str, Array]) -> TrainedModel:
-    """Return the model that has these weights, for the loss and the description from `describe_classifier`."""
+    """Build a `TrainedModel` from a network and its weights. `loss` and `info` come from `describe_classifier`."""
     task = choose_task(info.spec, loss)
     loss, info = task.adapt_loss(loss, net, info)
     model = nn.Model(net, loss, info.shape)

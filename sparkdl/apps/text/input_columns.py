@@ -77,7 +77,7 @@ def _choose_features(model: TrainedModel, data: Any) -> tuple[str, ...]:
 
 
 def _find_windows(names: Sequence[str]) -> str | None:
-    """Return the column of windows that the latest `chunk` has added, with any prefix."""
+    """Return the name of the column of text windows that the latest call of `chunk` has added, with its prefix."""
     prefixes = (name.removesuffix("chunk") for name in reversed(names) if name.endswith("chunk"))
     return next((f"{prefix}chunk" for prefix in prefixes if {f"{prefix}start", f"{prefix}end"} <= {*names}), None)
 

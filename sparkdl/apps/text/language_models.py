@@ -195,7 +195,7 @@ def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
 
 
 def _find_untuned(net: Network, planned: DataInfo) -> Network | None:
-    """Return a network with the base weights, or None if the fit has tuned all weights of a stored model."""
+    """Return a network that has the weights before fine-tuning, or None if those are no longer available."""
     if find_decoder(net)[0].lora_rank:
         return net
     (encoder,) = list_finetuned_encoders(planned)

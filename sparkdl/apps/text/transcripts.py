@@ -55,7 +55,7 @@ class TranscriptDecoder(Decoder):
         return z
 
     def transcribe(self, decoder: Any, p: Params, rows: Array) -> list[list[Segment]]:
-        """Return the segments of some of the bound rows."""
+        """Transcribe the recordings at the indices `rows` with the weights `p`. Return each one's segments."""
         kind = self.kind
         latest_start = kind.get_encoder().configs["generation_config.json"].get("max_initial_timestamp_index")
         settings = kind.build_search(), kind.build_prompt(), kind.return_timestamps, latest_start, kind.seed
@@ -63,7 +63,7 @@ class TranscriptDecoder(Decoder):
         return Transcriber(decoder, p, *settings).transcribe(recordings)
 
     def compare_transcripts(self, net: Network, expected: list[Any]) -> list[dict[str, str]]:
-        """Return the `expected` transcripts of the first rows, with those without and with the adapters."""
+        """Return each of the first rows' `expected` transcript, and the model's before and after fine-tuning."""
         decoder, p = find_decoder(net)
         shown = [{"Expected": str(text)} for text in expected]
         versions = {"Before": replace(decoder, lora_rank=0)} if decoder.lora_rank else {}

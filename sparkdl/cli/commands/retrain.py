@@ -104,7 +104,10 @@ def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
 
 
 def check_json_option(args: argparse.Namespace, inputs: Sequence[str | None], *keys: str) -> Callable[[Any], None]:
-    """Check --json, whose earlier file has these `keys`. Return a function that writes a result, unless it is None."""
+    """Check that the file of --json may be written, and return a function that writes any result other than None.
+
+    An existing file counts as sparkdl's own if it has the `keys`.
+    """
     if args.json is None:
         return lambda result: None
     files = open_output_filesystem(args.json)

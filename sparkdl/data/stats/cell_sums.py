@@ -86,7 +86,7 @@ class CellSums(NamedTuple):
         return every._replace(cells=cells.take(starts), sums=sums, rows=rows)._prune()
 
     def unite(self, other: CellSums) -> CellSums:
-        """Merge two sums that may share rows. Each value takes its cells from the heavier one, or else `other`."""
+        """Merge two sums that may share rows. A value keeps the side with more weight, or `other` on a tie."""
         values = np.concatenate([other.cells, self.cells]) >> FOLD_BITS
         is_own = np.arange(len(values)) >= len(other.cells)
         weights = np.concatenate([other.sums[:, 0], self.sums[:, 0]]).astype(np.float32)

@@ -28,7 +28,7 @@ class Quarantine:
         listing: The lake's partitions.
         earlier: The registry's entries. A finding lasts until its partition is rewritten. A rollback's hold lasts until
             a person accepts the partition, or a run finds that its rows were replaced.
-        changing: The value of `lasting` in the run of the parent version. A surprise that continues it is no fault.
+        changing: The `lasting` partitions of the parent version's run. An anomaly that continues theirs is learned.
         accepted: The digest of each partition that the registry has on record as accepted.
         unsampled: The held partitions without a sketch, as they were learned. The run releases or samples them.
 

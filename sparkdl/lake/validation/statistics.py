@@ -292,7 +292,7 @@ def classify_columns(
 
 
 def select_contents(df: DataFrame, contents: Mapping[str, Content]) -> dict[str, Column]:
-    """Select the input of `summarize_column` for each of the columns that `df` can provide it for."""
+    """Return the Spark column that `summarize_column` needs for each name in `contents`, if `df` has its sources."""
     columns = {}
     for name, content in contents.items():
         needed = [name] if isinstance(content, str) else [name, *filter(None, [content["time"]])]

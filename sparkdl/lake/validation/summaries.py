@@ -108,7 +108,7 @@ def _measure_events(kind: Events, name: str, rows: pa.RecordBatch) -> list[pa.Ar
 
 
 def _sample_element(value: Any) -> tuple[float, str | None]:
-    """Return the length of a list, which may be JSON, and one pseudo-random element. More would be correlated."""
+    """Return the length of a list or JSON array, and one pseudo-random element. Several would not be independent."""
     with suppress(TypeError, ValueError, RecursionError):
         items = json.loads(value) if isinstance(value, str) else value
         texts = [str(item) for item in items if item is not None]
