@@ -3,6 +3,7 @@
 A stopped command usually runs in a fork of the test process, so it starts at once and shares the Spark session.
 """
 
+import contextlib
 import functools
 import io
 import itertools
@@ -173,6 +174,20 @@ def _receive_accumulators():
         context._jsc.sc().register(context._javaAccumulator)
 
 
+@contextlib.contextmanager
+def _release_java_objects():
+    """Free what a fork has left in the shared JVM, whose heap would otherwise be full after thirty erasures."""
+    if (context := SparkContext._active_spark_context) is None:
+        yield
+        return
+    first = context._jvm.java.lang.Object()
+    yield
+    last = context._jvm.java.lang.Object()
+    # py4j numbers its objects, and keeps each until Python releases it.
+    for number in range(int(first._target_id[1:]) + 1, int(last._target_id[1:])):
+        context._gateway._gateway_client.garbage_collect_object(f"o{number}", enqueue=False)
+
+
 def rewrite_rows(path):
     """Do what scoring in place does to a folder, without the Spark connector that a URL needs."""
     files = resolve_filesystem(path)
@@ -250,8 +265,9 @@ def stop_and_repeat(command, store, folder, number, has_new_input):
     ids = store.read_ids(source)
     for moment in itertools.count(1):
         store.reset(initial)
-        if not store.run_until_signal(words, number, moment):
-            return moment - 1
+        with _release_java_objects():
+            if not store.run_until_signal(words, number, moment):
+                return moment - 1
         expected = ids
         if has_new_input and "/" in command.inputs[-1]:
             store.put_rows(f"{os.path.dirname(command.inputs[-1])}/new.parquet", 9)
