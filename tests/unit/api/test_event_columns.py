@@ -274,6 +274,8 @@ def test_an_attached_time_that_has_not_yet_come_is_missing(write):
         (lambda t: t, {"Age": 35}),
         (lambda t: t.dt.date, {}),
         (lambda t: t.dt.date.astype(str), {}),
+        (lambda t: t.dt.normalize(), {}),
+        (lambda t: t.dt.strftime("%Y-%m-%dT00:00:00.000"), {}),
     ],
 )
 def test_a_return_later_in_the_day_is_missing_beside_an_age_or_as_a_date(write, fields):

@@ -20,8 +20,7 @@ from sparkdl._base.fields import COUNT
 from sparkdl._base.inputs import split_histories
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS
-from sparkdl.data.event_join.plan import ISO_DATE
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_number
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.quantities import count_time_units, is_time_span
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -50,7 +49,8 @@ class Events(VariableLengthKind):
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
     With neither, the lists must be oldest first. Times without a zone count as UTC, and a date is past only when its
-    day has ended. If no field is listed, `fit` infers the fields and the matches.
+    day has ended. Timestamps are dates if all those of a history's field are midnights. If no field is listed, `fit`
+    infers the fields and the matches.
 
     Args:
         time: The feature column with the time at which the row is predicted. Events that may be at or after that time
@@ -155,7 +155,7 @@ class Events(VariableLengthKind):
             now = np.full(len(values), np.nan)
             np.fmax.at(now, row, ages[0])
         ages = [] if now is None else [now[row] - days for days in ages]
-        spans = [_measure_spans(events.get(key)) for key in self.times]
+        spans = [_measure_spans(read(key, read_days), row) for key in self.times]
         if self.time:
             ages = [np.where(days > span, days, np.nan) for days, span in zip(ages, spans, strict=True)]
         is_late = np.isnan(ages[0]) if self.time and ages else np.zeros(len(row), bool)
@@ -257,12 +257,12 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
     return np.where(times == NO_TIME, np.nan, times / DAY)
 
 
-def _measure_spans(times: pa.Array | None) -> Array | float:
-    """Return how many days after each time the moment that it stands for may be: almost 1 for a date, otherwise 0."""
-    if times is not None and is_text(times.type):
-        is_date = pc.match_substring_regex(times.cast(pa.large_string()), ISO_DATE).fill_null(False)
-        return np.asarray(is_date) * (1 - TIME_TOLERANCE)
-    return 1 - TIME_TOLERANCE if times is not None and pa.types.is_date(times.type) else 0.0
+def _measure_spans(days: Array, row: Array) -> Array:
+    """Return how long each time (M,) may last in days: almost 1 for a date, and otherwise 0.
+
+    Times are dates if all those of their history are midnights, because pandas and JSON write dates as timestamps.
+    """
+    return np.where(np.bincount(row, days % 1 > 0)[row], 0.0, 1 - TIME_TOLERANCE)
 
 
 def _count_days(ages: Array, times: pa.Array | None) -> Array:
