@@ -67,7 +67,7 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     if not is_regular:
         summarize(data, spec, partial(_reject_uneven_steps, spec, frequency, time_format))
     if _may_lack_zeros(parts, values):
-        _reject_missing_steps(data, spec, frequency, time_format, sum(part["rows"] for part in parts))
+        _reject_missing_steps(data, spec, frequency, time_format)
     season = spec.season or frequency.season
     if season is None:
         correlations = summarize(data, spec, partial(_correlate_chunk, spec, frequency, time_format))
@@ -127,7 +127,6 @@ def _summarize_chunk(
         "series": len(starts) - 1,
         "values": int((~np.isnan(values)).sum()),
         "negatives": int((values < 0).sum()),
-        "rows": len(values),
         "counts": int(((values >= 1) & (values % 1 == 0)).sum()),
         "ones": int((values == 1).sum()),
         "zone": times.zone,
@@ -144,9 +143,9 @@ def _may_lack_zeros(parts: list[dict[str, Any]], values: int) -> bool:
     return bool(values - counts <= MAX_STRAYS * ones and ones >= max(MIN_ONES, MIN_SHARE_OF_ONES * values))
 
 
-def _reject_missing_steps(data: Frame, spec: TimeSeries, frequency: Frequency, time_format: str, rows: int) -> None:
+def _reject_missing_steps(data: Frame, spec: TimeSeries, frequency: Frequency, time_format: str) -> None:
     """Raise ConfigError if many steps have no row, because those may be either zeros or gaps."""
-    steps = sum(summarize(data, spec, partial(_count_steps, spec, frequency, time_format)))
+    rows, steps = np.sum(summarize(data, spec, partial(_count_steps, spec, frequency, time_format)), axis=0)
     if (share := 1 - rows / steps) >= MIN_MISSING_SHARE:
         raise ConfigError(
             f"column {spec.target!r} is often 1 but hardly ever 0, and {share:.0%} of the time steps have no row. "
@@ -155,8 +154,10 @@ def _reject_missing_steps(data: Frame, spec: TimeSeries, frequency: Frequency, t
         )
 
 
-def _count_steps(spec: TimeSeries, frequency: Frequency, time_format: str, rows: pa.Table, starts: Array) -> int:
-    return int(Panel(rows, starts, spec, frequency, time_format).ends.sum())
+def _count_steps(spec: TimeSeries, frequency: Frequency, time_format: str, rows: pa.Table, starts: Array) -> list[int]:
+    """Count the rows and the time steps up to each series' last value."""
+    panel = Panel(rows, starts, spec, frequency, time_format)
+    return [int((panel.position < panel.ends[panel.owner]).sum()), int(panel.ends.sum())]
 
 
 def _correlate_chunk(spec: TimeSeries, frequency: Frequency, time_format: str, rows: pa.Table, starts: Array) -> Any:

@@ -402,6 +402,9 @@ def test_counts_without_their_zeros_are_refused():
         spoiled = sold.set_column(1, "sales", pa.array(np.append(stray, sales[sales > 0][1:])))
         with pytest.raises(ConfigError, match="hardly ever 0"):
             Forecasting(TimeSeries(None, "day", "sales", 7)).fit_state(spoiled, None)
+    future = pa.table({"day": np.datetime64("2024-01-01") + np.arange(200, 300), "sales": pa.nulls(100, pa.int64())})
+    with pytest.raises(ConfigError, match="hardly ever 0"):
+        Forecasting(TimeSeries(None, "day", "sales", 7)).fit_state(pa.concat_tables([sold, future]), None)
     for aggregate in ("sum", "mean"):
         spec = TimeSeries(None, "day", "sales", 7, frequency="D", aggregate=aggregate)
         assert Forecasting(spec).fit_state(sold, None).state["season"] == 7
