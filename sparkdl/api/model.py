@@ -338,8 +338,8 @@ class TrainedModel:
             recall: Minimum recall. The highest threshold that reaches it is chosen.
             costs: The costs of a false positive and of a false negative. The threshold minimizes the total cost.
             positive: The class that the threshold applies to. Below it, the most probable other class is predicted.
-                Defaults to the second of two classes. If that class is the more frequent one and has a name such as
-                "ok", the default is the first.
+                It is required, unless the second of two classes is a number, a Boolean, a word such as "yes", or a
+                name with under 40 % of the rows.
 
         Returns:
             A new model, which applies the threshold wherever it predicts or evaluates labels, and keeps it when saved.

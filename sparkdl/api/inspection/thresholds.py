@@ -77,7 +77,7 @@ def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
     if classes and find_evident_positive(classes, scorer.data.class_counts) != 1:
         raise ConfigError(
             f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
-            f"it, as in positive={classes[0]!r}."
+            f"it, as in positive={classes[scorer.data.positive]!r}."
         )
     return 1 if classes else None
 

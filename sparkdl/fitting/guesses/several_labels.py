@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -133,7 +132,13 @@ def _collect_classes(source: Source, spec: DataSpec, name: str) -> tuple[Any, ..
     if len(classes) != 2 or name in spec.label_classes or not isinstance(classes[1], str):
         return classes
     # A label's output and metrics are those of its second class.
-    batches = source.sample_uniformly([name], SAMPLE_ROWS)
-    sampled = Counter(fold_class(label) for batch in batches for label in batch[name].to_pylist())
-    positive = find_evident_positive(classes, [sampled[fold_class(label)] for label in classes])
-    return classes[::-1] if positive == 0 else classes
+    counted = source.tally([name], _count_texts, "value string, unused long, count long", "count the classes")
+    counts = [sum(n for value, _, n in counted if fold_class(value) == fold_class(label)) for label in classes]
+    return classes[::-1] if find_evident_positive(classes, counts) == 0 else classes
+
+
+def _count_texts(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Yield the row count of each value of each batch's only column, in the form that `Source.tally` sums."""
+    for batch in batches:
+        values, counts = batch.column(0).cast(pa.string()).value_counts().flatten()
+        yield pa.record_batch({"value": values, "unused": pa.repeat(0, len(values)), "count": counts})

@@ -233,7 +233,7 @@ def test_of_two_balanced_names_the_second_is_positive_and_a_threshold_must_name_
     rows = TRAIN.assign(y=np.where(TRAIN.x.rank(method="first") <= cats, "cat", "dog"))
     model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(("x",), "y"), valid=rows, **QUICK)
     assert model.calibration(rows).label == "dog"
-    with pytest.raises(ConfigError, match="needs a positive class"):
+    with pytest.raises(ConfigError, match=r"needs a positive class.*positive='dog'"):
         model.with_threshold(0.3)
 
 

@@ -204,3 +204,11 @@ def test_the_rarer_of_two_names_is_a_labels_positive_class():
     assert model.targets == ("seconds", "state_fraud")
     is_found = model.predict(rows)[rows.state == "fraud", 1] > 0.5
     assert model.evaluate(rows, metrics=["recall"])["recall/state"] == pytest.approx(is_found.mean())
+
+
+@pytest.mark.parametrize(("closed", "classes"), [(1999, ("open", "closed")), (2000, ("closed", "open"))])
+def test_the_positive_class_follows_from_all_rows(closed, classes):
+    rows = pd.DataFrame({"x": np.arange(5000) % 7, "v": np.arange(5000) % 3 / 2})
+    rows["state"] = np.where(np.arange(5000) < closed, "closed", "open")
+    model = sparkdl.fit(rows, "mlp", label=["v", "state"], epochs=1, workers=1)
+    assert model.data.spec.label_classes["state"] == classes
