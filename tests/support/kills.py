@@ -22,6 +22,7 @@ from unittest import mock
 
 import pandas as pd
 from pyspark import SparkContext, accumulators
+from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem
@@ -175,17 +176,30 @@ def _receive_accumulators():
 
 
 @contextlib.contextmanager
-def _release_java_objects():
-    """Free what a fork has left in the shared JVM, whose heap would otherwise be full after thirty erasures."""
-    if (context := SparkContext._active_spark_context) is None:
+def _restore_session():
+    """Undo what a killed fork leaves in the shared JVM: job tags, settings, cached RDDs and references to objects."""
+    if (spark := SparkSession._instantiatedSession) is None:
         yield
         return
+    context = spark.sparkContext
+    properties = context._jsc.sc().getLocalProperties().clone()
+    settings = spark.conf.getAll
+    cached = {*context._jsc.getPersistentRDDs()}
     first = context._jvm.java.lang.Object()
     yield
     last = context._jvm.java.lang.Object()
-    # py4j numbers its objects, and keeps each until Python releases it.
+    # py4j numbers its objects, and keeps each until Python releases it. Those of thirty erasures fill the heap.
     for number in range(int(first._target_id[1:]) + 1, int(last._target_id[1:])):
         context._gateway._gateway_client.garbage_collect_object(f"o{number}", enqueue=False)
+    context._jsc.sc().setLocalProperties(properties)
+    for key, _ in spark.conf.getAll.items() - settings.items():
+        if key in settings:
+            spark.conf.set(key, settings[key])
+        else:
+            spark.conf.unset(key)
+    for key, rdd in dict(context._jsc.getPersistentRDDs()).items():
+        if key not in cached:
+            rdd.unpersist()
 
 
 def rewrite_rows(path):
@@ -265,7 +279,7 @@ def stop_and_repeat(command, store, folder, number, has_new_input):
     ids = store.read_ids(source)
     for moment in itertools.count(1):
         store.reset(initial)
-        with _release_java_objects():
+        with _restore_session():
             if not store.run_until_signal(words, number, moment):
                 return moment - 1
         expected = ids
