@@ -1,5 +1,6 @@
 """Whole jobs that are too small to repay compiling use NumPy, in all of their threads."""
 
+import os
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -28,6 +29,8 @@ ROWS = pa.table({"x": list(X), "y": (X[:, 0] > 0).astype(int)})
 @pytest.fixture
 def calls(monkeypatch):
     """The kernels that have run under the default setting."""
+    if os.environ.get("SPARKDL_COMPILED") == "0":
+        pytest.skip("not applicable: this run switches the kernels off")
     if not dispatch.are_kernels_enabled():
         pytest.skip("compiled kernels are off")
     monkeypatch.delenv("SPARKDL_COMPILED", raising=False)
