@@ -36,6 +36,13 @@ UNKNOWN_SIZE = 0x7FFF0000  # from which a declared size is the placeholder of a 
 MP3_LENGTH_HEADER = re.compile(rb"\0{8}(Xing|Info)\0{3}")  # without which libsndfile only estimates the length
 HEADER_BYTES = 4096
 MP3_TRAILER = re.compile(rb"(?s)(APETAGEX.*?APETAGEX.{24})?(TAG.{125})?")  # the APE and ID3v1 tags
+# The starts of files that are joined to another. The patterns are too long to match by chance.
+WAV_START = re.compile(rb"(?s)RIFF.{4}WAVE")
+WAV_OR_OGG_START = re.compile(WAV_START.pattern + rb"|OggS\0\x02")
+FLAC_START = re.compile(rb"fLaC[\0\x80]\0\0\x22")
+MP3_START = re.compile(rb"(?s)\xff[\xe2-\xfb].{2,4}\0{9,32}(Xing|Info)")
+SEARCH_BYTES = 1 << 16  # also more than the FLAC decoder reads ahead
+OGG_FIRST_PAGE, OGG_LAST_PAGE = 2, 4  # flags
 OGG_HEADER_BYTES = 27  # the last of which counts the page's segments, whose sizes follow
 FULL_SCALES = (2**15, 2**23, 2**31)  # of integer samples
 MAX_FLOAT_PEAK = 16  # above which floats are integer samples that were cast
@@ -109,9 +116,11 @@ def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
         return
     file = _rewind(recording)
     # libsndfile stops at the end of the first of several joined files.
-    for start, end in itertools.pairwise([*_find_ogg_streams(file), file.seek(0, io.SEEK_END)]):
-        while (rest := (yield from _iter_file_blocks(cast(BinaryIO, _FilePart(file, start, end))))) is not None:
-            start += rest
+    start: int | None = 0
+    while start is not None:
+        end = _find_end(file, start)
+        rest = yield from _iter_file_blocks(cast(BinaryIO, _FilePart(file, start, end)))
+        start = _search(file, WAV_OR_OGG_START, end) if rest is None else start + rest
 
 
 class _FilePart(io.RawIOBase):
@@ -133,21 +142,23 @@ class _FilePart(io.RawIOBase):
         return len(content)
 
 
-def _find_ogg_streams(file: BinaryIO) -> list[int]:
-    """Return the offsets at which the chained streams of an Ogg file start, or [0] for another format."""
-    starts = [0]
-    was_first = True
+def _find_end(file: BinaryIO, start: int) -> int:
+    """Return the end of the WAV file or Ogg stream at `start`. For another format, return the end of `file`."""
+    size = file.seek(0, io.SEEK_END)
+    position = file.seek(start)
+    if wav := WAV_START.match(_peek(file, 0)):
+        return _search(file, WAV_START, start + 8 + int.from_bytes(wav[0][4:8], "little")) or size
+    flags = OGG_FIRST_PAGE
     while len(header := file.read(OGG_HEADER_BYTES)) == OGG_HEADER_BYTES and header.startswith(b"OggS"):
-        is_first = bool(header[5] & 2)
-        if is_first and not was_first:  # consecutive first pages belong to simultaneous streams
-            starts.append(file.tell() - OGG_HEADER_BYTES)
-        was_first = is_first
-        file.seek(sum(file.read(header[-1])), io.SEEK_CUR)
-    return starts
+        if header[5] & ~flags & OGG_FIRST_PAGE:  # consecutive first pages belong to simultaneous streams
+            return position
+        flags = header[5]
+        position = file.seek(sum(file.read(header[-1])), io.SEEK_CUR)
+    return min(position, size) if flags & OGG_LAST_PAGE else size
 
 
 def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, int | None]:
-    """Yield the blocks of a file. Return the offset of any MP3 frames beyond its declared or estimated length."""
+    """Yield the blocks of a file. Return the offset of any sound beyond its declared or estimated length."""
     with _import_libraries()[0].SoundFile(file) as sound:
         has_length = sound.format != "MP3" or MP3_LENGTH_HEADER.search(_peek(file, -HEADER_BYTES))
         sound.seekable = lambda: False  # soundfile would seek after each block, which disturbs MP3 and FLAC decoders
@@ -159,10 +170,31 @@ def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, int 
         is_short = actual + 1 < declared < UNKNOWN_SIZE or (has_length and frames < 0.99 * sound.frames < UNKNOWN_SIZE)
         if is_short or CUT_PAGE in sound.extra_info or (not frames and file.seek(0, io.SEEK_END) > HEADER_BYTES):
             raise InvalidValueError(f"the file is truncated after {frames / sound.samplerate:.1f} seconds")
-        file.seek(cast(re.Match[bytes], MP3_TRAILER.match(_peek(file, 0))).end(), io.SEEK_CUR)
+        return _find_next_file(file, sound.format)
+
+
+def _find_next_file(file: BinaryIO, file_format: str) -> int | None:
+    """Return the offset of a FLAC or MP3 file that follows the one just decoded, or None."""
+    if file_format == "FLAC":
+        start = file.tell() - SEARCH_BYTES
+        return _search(file, FLAC_START, max(start, (_search(file, FLAC_START, 0) or 0) + 1))
+    if file_format != "MP3":
+        return None
+    file.seek(cast(re.Match[bytes], MP3_TRAILER.match(_peek(file, 0))).end(), io.SEEK_CUR)
+    if (rest := _peek(file, 0)).startswith(b"ID3"):  # its header of 10 bytes ends with the size, in 7-bit digits
+        file.seek(10 + sum(digit << 7 * place for place, digit in enumerate(rest[9:5:-1])), io.SEEK_CUR)
         rest = _peek(file, 0)
-        has_more = sound.format == "MP3" and len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest)
-        return file.tell() if has_more else None
+    start = max(file.tell(), 1)
+    return start if len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest) else _search(file, MP3_START, start)
+
+
+def _search(file: BinaryIO, pattern: re.Pattern[bytes], start: int) -> int | None:
+    """Return the offset of the first match at or after `start`, or None. It moves the file's position."""
+    for offset in range(start, file.seek(0, io.SEEK_END), SEARCH_BYTES):
+        file.seek(offset)
+        if match := pattern.search(file.read(SEARCH_BYTES + HEADER_BYTES)):
+            return offset + match.start()
+    return None
 
 
 def _mix_channels(block: Array) -> Array:

@@ -130,10 +130,28 @@ def test_a_struct_may_hold_integers_or_channels(write):
     np.testing.assert_allclose(decode({"array": write(NOISE), "sampling_rate": RATE}), NOISE, atol=0.01)
 
 
-@pytest.mark.parametrize(("file_format", "tag"), [("MP3", b"TAG" + bytes(125)), ("OGG", b"")], ids=["MP3", "OGG"])
+TAGS = {
+    "none": b"",
+    "ID3v1": b"TAG" + bytes(125),
+    "ID3v2": b"ID3\4\0\0\0\0\x40\0" + bytes(8192),
+    "lyrics": b"LYRICSBEGIN" + b"la " * 50 + b"000161LYRICS200TAG" + bytes(125),
+    "cover": b"APETAGEX" + np.random.default_rng(0).bytes(100_000) + b"APETAGEX" + bytes(24),
+}
+
+
+@pytest.mark.parametrize("tag", TAGS)
+@pytest.mark.parametrize("file_format", FORMATS)
 def test_joined_files_are_read_to_their_end(file_format, tag):
-    parts = [encode(NOISE[: seconds * RATE], file_format) + tag for seconds in (3, 6, 4)]
-    np.testing.assert_allclose(decode(b"".join(parts)), np.concatenate([*map(decode, parts)]), atol=1e-6)
+    parts = [encode(NOISE[: int(seconds * RATE)], file_format) for seconds in (0.1, 6, 0.1, 4)]
+    joined = b"".join(part + TAGS[tag] for part in parts)
+    np.testing.assert_allclose(decode(joined), np.concatenate([*map(decode, parts)]), atol=1e-6)
+
+
+@pytest.mark.parametrize("file_format", ["MP3", "FLAC"])
+def test_joined_files_may_each_start_with_a_tag(file_format):
+    part = b"ID3\3\0\0\0\0\0\x20" + bytes(32) + encode(NOISE[:RATE], file_format)
+    np.testing.assert_allclose(decode(2 * part), np.tile(decode(part), 2), atol=1e-6)
+    assert len(decode(part)) == RATE
 
 
 def test_a_url_may_be_literal_or_percent_encoded(tmp_path):
