@@ -73,10 +73,17 @@ def test_url_passwords_with_a_slash_are_masked(url, password):
         ("postgresql://me:{}@db/x", "2024;summer"),
         ("postgresql://me:{}@db/x", "su/mm?e=r"),
         ("postgresql://me:{}@db/x?user=me@corp", "s@u/mm?er"),
+        ("postgresql://me:{}@db", "s@um?me=r"),
+        ("postgresql://me:{}@db:5432/x?User=me@corp", "s@u/m?m=e&r=@1"),
     ],
 )
 def test_url_passwords_that_resemble_a_port_or_a_query_are_masked(url, password):
     assert redact(url.format(password)) == url.format("***")
+
+
+def test_both_readings_of_an_ambiguous_password_are_remembered():
+    assert redact("postgresql://me:autumn-leaf@db/x?tag=a@b") == "postgresql://me:***@b"
+    assert redact_text("autumn-leaf was refused") == "*** was refused"
 
 
 @pytest.mark.parametrize("url", ["jdbc:sqlserver://db:1433;user=me@corp", "http://a.example:8080/x?to=me@corp.example"])
