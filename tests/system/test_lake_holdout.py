@@ -104,6 +104,20 @@ def test_a_row_of_daily_snapshots_is_held_out_in_all_of_them_or_in_none(spark, t
 
 
 @pytest.mark.long
+def test_snapshots_are_linked_again_after_a_run_that_held_out_nothing(spark, tmp_path):
+    rows = make_rows(0, 1500).query("id % 3 > 0")
+    lake = Lake(spark, tmp_path, {1: rows[:100], 2: rows[:150]})
+    manifest = replace(lake.split()[0], splits={})
+    learned = set()
+    for day in (3, 4):
+        lake.write(day, rows[: 250 * day])
+        manifest, train, held_out = lake.split(manifest)
+        learned |= {*train.id} - {*rows.id[:150]}
+        assert (held_out.day == day).sum() > 15
+        assert not {*held_out.id} & learned
+
+
+@pytest.mark.long
 def test_shops_with_new_labels_every_day_are_no_snapshots(spark, tmp_path):
     shops = pd.DataFrame({"id": range(1000), "x": range(1000)})
     days = {day: shops.assign(y=1.0 * (np.random.default_rng(day).random(1000) < 0.02)) for day in (1, 2)}

@@ -302,10 +302,10 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     def _link_snapshots(self, splits: dict[str, Split], manifest: Manifest, window: TrainingWindow) -> dict[str, Split]:
         """Return `splits` with a common `Split.origin` for new partitions, if the partitions are table snapshots.
 
-        Snapshots are detected only in the first retraining runs. Later runs inherit the result.
+        Snapshots are detected until two learned partitions have held-out rows. Later runs inherit the result.
         """
         spec = self._config.data.spec
-        if spec.key or not splits:
+        if spec.key or not self._config.evaluation.holdout_fraction:
             return splits
         learned = {value for trained in manifest.earlier for value in trained.partition_values}
         if linked := [split for split in splits.values() if split.origin]:
@@ -314,12 +314,13 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             return {value: split if value in learned else narrowest for value, split in splits.items()}
         origin = ""
         latest = sorted({*window.train, *window.replay}, key=manifest.to_sort_key)[-2:]
-        if len(learned) < len(latest) == 2:
+        with_holdout = {value for value in learned if splits[value].fraction}
+        if len(with_holdout) < len(latest) == 2:
             features = [name for name in splits[latest[-1]].columns if name != PARTITION]
             with suppress(DataError, *SPARK_ERRORS):  # reported when the rows are read for training
                 rows = self._read_partitions(manifest, latest)
                 if are_snapshots(rows, self._lake.partition, features, spec.label_columns):
-                    origin = min(learned, default=latest[0])
+                    origin = min(with_holdout, default=latest[0])
         return {value: split if value in learned else split._replace(origin=origin) for value, split in splits.items()}
 
     def _size_splits(self, splits: Mapping[str, Split], window: TrainingWindow, holdout: DataFrame) -> dict[str, Split]:
