@@ -36,11 +36,12 @@ UNKNOWN_SIZE = 0x7FFF0000  # from which a declared size is the placeholder of a 
 MP3_LENGTH_HEADER = re.compile(rb"\0{8}(Xing|Info)\0{3}")  # without which libsndfile only estimates the length
 HEADER_BYTES = 4096
 MP3_TRAILER = re.compile(rb"(?s)(APETAGEX.*?APETAGEX.{24})?(TAG.{125})?")  # the APE and ID3v1 tags
-# The starts of files that are joined to another. The patterns are too long to match by chance.
-WAV_START = re.compile(rb"(?s)RIFF.{4}WAVE")
-WAV_OR_OGG_START = re.compile(WAV_START.pattern + rb"|OggS\0\x02")
-FLAC_START = re.compile(rb"fLaC[\0\x80]\0\0\x22")
-MP3_START = re.compile(rb"(?s)\xff[\xe2-\xfb].{2,4}\0{9,32}(Xing|Info)")
+ID3_END = re.compile(rb"(?s)(3DI.{7})?\0*")  # the footer and the padding of an ID3v2 tag
+# The start of a WAV, Ogg, FLAC or MP3 file that is joined to another. It is too long to match by chance. After "riff",
+# a FLAC file quotes the header of its source.
+FILE_START = re.compile(
+    rb"(?s)RIFF(?<!riffRIFF).{4}WAVE|OggS\0\x02|fLaC[\0\x80]\0\0\x22|\xff[\xe2-\xfb].{2,4}\0{9,32}(Xing|Info)"
+)
 SEARCH_BYTES = 1 << 16  # also more than the FLAC decoder reads ahead
 OGG_FIRST_PAGE, OGG_LAST_PAGE = 2, 4  # flags
 OGG_HEADER_BYTES = 27  # the last of which counts the page's segments, whose sizes follow
@@ -120,7 +121,7 @@ def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
     while start is not None:
         end = _find_end(file, start)
         rest = yield from _iter_file_blocks(cast(BinaryIO, _FilePart(file, start, end)))
-        start = _search(file, WAV_OR_OGG_START, end) if rest is None else start + rest
+        start = _find_start(file, end) if rest is None else start + rest
 
 
 class _FilePart(io.RawIOBase):
@@ -146,8 +147,8 @@ def _find_end(file: BinaryIO, start: int) -> int:
     """Return the end of the WAV file or Ogg stream at `start`. For another format, return the end of `file`."""
     size = file.seek(0, io.SEEK_END)
     position = file.seek(start)
-    if wav := WAV_START.match(_peek(file, 0)):
-        return _search(file, WAV_START, start + 8 + int.from_bytes(wav[0][4:8], "little")) or size
+    if (header := _peek(file, 0)).startswith(b"RIFF"):
+        return _find_start(file, start + 8 + int.from_bytes(header[4:8], "little")) or size
     flags = OGG_FIRST_PAGE
     while len(header := file.read(OGG_HEADER_BYTES)) == OGG_HEADER_BYTES and header.startswith(b"OggS"):
         if header[5] & ~flags & OGG_FIRST_PAGE:  # consecutive first pages belong to simultaneous streams
@@ -174,25 +175,28 @@ def _iter_file_blocks(file: BinaryIO) -> Generator[tuple[int, Array], None, int 
 
 
 def _find_next_file(file: BinaryIO, file_format: str) -> int | None:
-    """Return the offset of a FLAC or MP3 file that follows the one just decoded, or None."""
+    """Return the offset of a file that follows the FLAC or MP3 file just decoded, or None."""
     if file_format == "FLAC":
         start = file.tell() - SEARCH_BYTES
-        return _search(file, FLAC_START, max(start, (_search(file, FLAC_START, 0) or 0) + 1))
+        return _find_start(file, max(start, (_find_start(file, 0) or 0) + 1))
     if file_format != "MP3":
         return None
     file.seek(cast(re.Match[bytes], MP3_TRAILER.match(_peek(file, 0))).end(), io.SEEK_CUR)
-    if (rest := _peek(file, 0)).startswith(b"ID3"):  # its header of 10 bytes ends with the size, in 7-bit digits
-        file.seek(10 + sum(digit << 7 * place for place, digit in enumerate(rest[9:5:-1])), io.SEEK_CUR)
-        rest = _peek(file, 0)
+    has_tag = (tag := _peek(file, 0)).startswith(b"ID3")
+    if has_tag:  # its header of 10 bytes ends with the size, in 7-bit digits
+        file.seek(10 + sum(digit << 7 * place for place, digit in enumerate(tag[9:5:-1])), io.SEEK_CUR)
+        file.seek(cast(re.Match[bytes], ID3_END.match(_peek(file, 0))).end(), io.SEEK_CUR)
     start = max(file.tell(), 1)
-    return start if len(rest) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest) else _search(file, MP3_START, start)
+    rest = _peek(file, 0)
+    has_frames = (has_tag or len(rest) == HEADER_BYTES) and AUDIO_SIGNATURE.match(rest)
+    return start if has_frames else _find_start(file, start)
 
 
-def _search(file: BinaryIO, pattern: re.Pattern[bytes], start: int) -> int | None:
-    """Return the offset of the first match at or after `start`, or None. It moves the file's position."""
+def _find_start(file: BinaryIO, start: int) -> int | None:
+    """Return the offset of the first joined file at or after `start`, or None. It moves the file's position."""
     for offset in range(start, file.seek(0, io.SEEK_END), SEARCH_BYTES):
         file.seek(offset)
-        if match := pattern.search(file.read(SEARCH_BYTES + HEADER_BYTES)):
+        if match := FILE_START.search(file.read(SEARCH_BYTES + HEADER_BYTES)):
             return offset + match.start()
     return None
 

@@ -147,6 +147,20 @@ def test_joined_files_are_read_to_their_end(file_format, tag):
     np.testing.assert_allclose(decode(joined), np.concatenate([*map(decode, parts)]), atol=1e-6)
 
 
+@pytest.mark.parametrize("first", FORMATS)
+@pytest.mark.parametrize("second", FORMATS)
+def test_joined_files_may_differ_in_format(first, second):
+    parts = [encode(NOISE[:RATE], first), encode(NOISE[RATE : 3 * RATE], second)]
+    np.testing.assert_allclose(decode(b"".join(parts)), np.concatenate([*map(decode, parts)]), atol=1e-6)
+
+
+@pytest.mark.parametrize("end", [b"", bytes(50), b"3DI\4\0\x10\0\0\x40\0"], ids=["plain", "padding", "footer"])
+def test_mp3_frames_without_a_length_header_may_follow_a_tag(end):
+    first = encode(NOISE[:RATE], "MP3")
+    frames = encode(NOISE[: RATE // 4], "MP3").replace(b"Xing", bytes(4))
+    assert len(decode(first + TAGS["ID3v2"] + end + frames)) == RATE + len(decode(frames))
+
+
 @pytest.mark.parametrize("file_format", ["MP3", "FLAC"])
 def test_joined_files_may_each_start_with_a_tag(file_format):
     part = b"ID3\3\0\0\0\0\0\x20" + bytes(32) + encode(NOISE[:RATE], file_format)
