@@ -26,11 +26,11 @@ _SECRET_NAME = re.compile(
 # Settings about credentials that are not credentials, such as `aws_skip_signature` or `federated_token_file`.
 _PUBLIC_NAME = re.compile(r"skip.signature|kms.key.id|bucket.key|[._-](file|path|provider|type|enabled)$", re.I)
 _URL = re.compile(r"\b(\w+)(://[^\s\"<>]+)")
-# `a:b@c?d=e@f` has either the password b or b@c?d=e. It is the longer one, unless d names a user or a password.
-_LOGIN_PARAMETER = r"[?&;][\w.-]*(?i:user|uid|mail|login|principal|passw|pwd)[\w.-]*="
-_URL_PASSWORD = re.compile(
-    rf"^(://[^/:\[]*:)(?!\d+[;?][^@]*=)((?=[^?]*@)[^?]+(?:(?!{_LOGIN_PARAMETER}).)*|[^?]+(?:\?[^=]*)?|[^/]+|[^=]+"
-    r"|(?!\d+/).+)(?=@)"
+_URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[;?][^@]*=)([^?]+(?:\?[^=]*)?|[^/]+|[^=]+|(?!\d+/).+)(?=@)")
+# In `a:b@c?d=e@f`, the password is either b or b@c?d=e. It counts as the longer one, unless d names a user.
+_PASSWORD_REST = re.compile(
+    r"^(://[^/:\[]*:\*{3}(?:masked\*{3})?)@[^?]*+"
+    r"(?:(?![?&;](?=[\w.-]*+=)[\w.-]*(?i:user|uid|mail|login|principal)).)+(?=@)"
 )
 # `a:12/x@b` is either user:password@host or host:port/path. It counts as a password except in these forms.
 _HOST_AND_PORT = re.compile(
@@ -202,12 +202,10 @@ def _mask_connection_strings(text: str, mask: Callable[[str, str], str]) -> str:
 
     def mask_url(match: re.Match[str]) -> str:
         scheme, rest = match.groups()
-        if not _HOST_AND_PORT.match(match[0]) and (login := _URL_PASSWORD.match(rest)):
-            mask(login[1], login[2].partition("?")[0].rpartition("@")[0])  # remembers the shorter reading too
-            rest = mask(login[1], login[2]) + rest[login.end() :]
-        return scheme + _URL_PARAMETER.sub(
-            lambda part: mask(part[1], part[3]) if _is_secret_name(part[2]) else part[0], rest
-        )
+        if not _HOST_AND_PORT.match(match[0]):
+            rest = _URL_PASSWORD.sub(lambda part: mask(part[1], part[2]), rest)
+        rest = _URL_PARAMETER.sub(lambda part: mask(part[1], part[3]) if _is_secret_name(part[2]) else part[0], rest)
+        return scheme + _PASSWORD_REST.sub(r"\1", rest)
 
     text = _URL.sub(mask_url, text)
     for pattern in (_CONNECTION_SECRET, _LOGIN_SECRET):

@@ -81,7 +81,16 @@ def test_url_passwords_that_resemble_a_port_or_a_query_are_masked(url, password)
     assert redact(url.format(password)) == url.format("***")
 
 
-def test_both_readings_of_an_ambiguous_password_are_remembered():
+def test_a_secret_parameter_with_an_at_sign_is_masked_beside_a_password():
+    assert redact("https://me:hunter22@host/x?token=abc@def") == "https://me:***@host/x?token=***"
+
+
+def test_the_start_of_a_password_stays_an_ordinary_word():
+    assert redact("mysql://me:training@2024@db/x") == "mysql://me:***@db/x"
+    assert redact_text("training failed") == "training failed"
+
+
+def test_the_shorter_reading_of_an_ambiguous_password_is_remembered():
     assert redact("postgresql://me:autumn-leaf@db/x?tag=a@b") == "postgresql://me:***@b"
     assert redact_text("autumn-leaf was refused") == "*** was refused"
 
