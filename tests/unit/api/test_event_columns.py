@@ -310,6 +310,23 @@ def test_an_event_with_the_date_of_the_row_may_follow_it():
     assert np.abs(one - two).min() > 1e-5
 
 
+@pytest.mark.parametrize(
+    ("past", "unknown"),
+    [
+        (["2024-03-01T10:30:00"], ["2024-03-05"]),
+        (["2024-03-01T00:00:00"], ["2024-03-05T00:00:00", "2024-03-09T01:00:00"]),
+    ],
+    ids=["beside a timestamp", "beside a later timestamp"],
+)
+def test_a_date_stays_a_date_in_a_mixed_history(past, unknown):
+    orders = [[{"at": at, "amount": 1.0 + i} for i, at in enumerate(times)] for times in (past, past + unknown, [])]
+    rows = pd.DataFrame({"now": datetime(2024, 3, 5, 9), "orders": orders * 10, "y": [0, 1] * 15})
+    kind = Events("now", numbers=["amount"], times=["at"])
+    known, mixed, empty = fit(rows, "mlp", spec={"columns": {"orders": kind}}).predict(rows[:3])
+    np.testing.assert_allclose(known, mixed, atol=1e-6)
+    assert np.abs(known - empty).min() > 1e-5
+
+
 def test_events_on_both_sides_of_an_undeclared_time_are_refused():
     rows = pd.DataFrame(draw_rows(60)).assign(now=lambda rows: rows.now - pd.Timedelta(days=20))
     with pytest.raises(ConfigError, match='time = "now"'):

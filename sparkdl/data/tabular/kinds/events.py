@@ -20,7 +20,8 @@ from sparkdl._base.fields import COUNT
 from sparkdl._base.inputs import split_histories
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_number
+from sparkdl.data.event_join.plan import ISO_DATE
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.quantities import count_time_units, is_time_span
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -49,8 +50,8 @@ class Events(VariableLengthKind):
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
     With neither, the lists must be oldest first. Times without a zone count as UTC, and a date is past only when its
-    day has ended. Timestamps are dates if all those of a history's field are midnights. If no field is listed, `fit`
-    infers the fields and the matches.
+    day has ended. Timestamps are dates if all the past ones of a history's field are midnights. If no field is listed,
+    `fit` infers the fields and the matches.
 
     Args:
         time: The feature column with the time at which the row is predicted. Events that may be at or after that time
@@ -155,17 +156,20 @@ class Events(VariableLengthKind):
             now = np.full(len(values), np.nan)
             np.fmax.at(now, row, ages[0])
         ages = [] if now is None else [now[row] - days for days in ages]
-        spans = [_measure_spans(read(key, read_days), row) for key in self.times]
+
+        def hide_later(present: Array | float, tolerance: float, first: int) -> None:
+            # `present` is the age of the row's own time, on the scale of `ages`.
+            for key, days in zip(self.times[first:], ages[first:], strict=True):
+                is_date = _find_dates(events.get(key), read(key, read_days), days > present + tolerance, row)
+                days[~(days > present + np.where(is_date, 1 - TIME_TOLERANCE, tolerance))] = np.nan
+
         if self.time:
-            ages = [np.where(days > span, days, np.nan) for days, span in zip(ages, spans, strict=True)]
+            hide_later(0.0, tolerance=0.0, first=0)
         is_late = np.isnan(ages[0]) if self.time and ages else np.zeros(len(row), bool)
         if self.age:
             elapsed = read(self.age, read_numbers)
             if len(ages) > 1:
-                # The age of the row's own time, on the scale of `ages`.
-                present = ages[0] - _count_days(elapsed, events.get(self.times[0]))
-                for days, span in zip(ages[1:], spans[1:], strict=True):
-                    days[~(days > present + np.maximum(span, TIME_TOLERANCE))] = np.nan
+                hide_later(ages[0] - _count_days(elapsed, events.get(self.times[0])), TIME_TOLERANCE, first=1)
             ages.insert(0, elapsed)
             is_late |= elapsed < 0
         if is_late.any():
@@ -257,12 +261,15 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
     return np.where(times == NO_TIME, np.nan, times / DAY)
 
 
-def _measure_spans(days: Array, row: Array) -> Array:
-    """Return how long each time (M,) may last in days: almost 1 for a date, and otherwise 0.
+def _find_dates(written: pa.Array | None, days: Array, is_past: Array, row: Array) -> Array:
+    """Return a mask (M,) of the times that are dates. `written` has them as the user gave them, and `days` as numbers.
 
-    Times are dates if all those of their history are midnights, because pandas and JSON write dates as timestamps.
+    Midnights are dates if their history has no other past time, because pandas and JSON write dates as timestamps.
     """
-    return np.where(np.bincount(row, days % 1 > 0)[row], 0.0, 1 - TIME_TOLERANCE)
+    is_date: Array = np.bincount(row, is_past & (days % 1 > 0))[row] == 0
+    if written is not None and is_text(written.type):
+        is_date |= np.asarray(pc.match_substring_regex(written.cast(pa.large_string()), ISO_DATE).fill_null(False))
+    return is_date
 
 
 def _count_days(ages: Array, times: pa.Array | None) -> Array:
