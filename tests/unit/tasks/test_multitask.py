@@ -212,3 +212,10 @@ def test_the_positive_class_follows_from_all_rows(closed, classes):
     rows["state"] = np.where(np.arange(5000) < closed, "closed", "open")
     model = sparkdl.fit(rows, "mlp", label=["v", "state"], epochs=1, workers=1)
     assert model.data.spec.label_classes["state"] == classes
+
+
+def test_missing_labels_do_not_count_as_the_class_none():
+    rows = pd.DataFrame({"x": np.arange(600) % 7, "v": np.arange(600) % 3 / 2})
+    rows["damage"] = ["mild"] * 90 + ["none"] * 10 + [None] * 500
+    model = sparkdl.fit(rows, "mlp", label=["v", "damage"], epochs=1, workers=1)
+    assert model.data.spec.label_classes["damage"] == ("mild", "none")
