@@ -9,8 +9,8 @@ import pytest
 from tests.support.spark_processes import ROOT
 
 ALWAYS = ["run", "test", "check", "replay"]
-NIGHTLY = [f"test-{tier}" for tier in ("long", "notebooks", "versions", "connectors", "platforms", "arm")]
-NIGHTLY += ["test-quality", "test-rounding"]
+NIGHTLY = [f"test-{tier}" for tier in ("notebooks", "versions", "connectors", "quality", "arm", "rounding")]
+NIGHTLY += ["test-platforms", "test-long"]
 # The real targets include this test.
 MAKEFILE = f"""
 {" ".join([*ALWAYS, "test-fixed", *NIGHTLY])}:
@@ -59,4 +59,4 @@ def test_a_failure_ends_the_run(project, failing):
 
 
 def test_all_runs_the_remaining_tiers_after_a_failure_and_fails(project):
-    assert run(project, "--all", failing="test-long") == (2, [f"{target} all" for target in ALWAYS + NIGHTLY])
+    assert run(project, "--all", failing="test-notebooks") == (2, [f"{target} all" for target in ALWAYS + NIGHTLY])
