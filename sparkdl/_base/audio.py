@@ -112,8 +112,8 @@ def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
     """Yield (sampling rate, samples) for each block of a recording, with the channels mixed into one."""
     if isinstance(recording, Mapping):
         samples = read_array(recording)
-        for start in range(0, len(samples), BLOCK_FRAMES):
-            yield recording["sampling_rate"], _mix_channels(samples[start : start + BLOCK_FRAMES])
+        for first in range(0, len(samples), BLOCK_FRAMES):
+            yield recording["sampling_rate"], _mix_channels(samples[first : first + BLOCK_FRAMES])
         return
     file = _rewind(recording)
     # libsndfile stops at the end of the first of several joined files.
