@@ -293,6 +293,21 @@ def test_a_return_later_in_the_day_is_missing_beside_an_age_or_as_a_date(write, 
     assert np.abs(yesterday - later).min() > 1e-5
 
 
+def test_a_return_with_the_date_of_an_evening_west_of_utc_is_missing():
+    evenings = pd.Series(pd.date_range(START + timedelta(hours=21), periods=40, tz="America/New_York"))
+    rows = pd.DataFrame({"id": range(40), "day": evenings, "y": [0, 1] * 20})
+
+    def attach(days):
+        returned = (evenings + pd.to_timedelta(days, "D")).dt.date
+        orders = pd.DataFrame({"id": rows.id, "ts": evenings - timedelta(days=9), "returned": returned})
+        return sparkdl.attach_events(rows, orders, key="id", time="day", event_time="ts")[["events", "y"]]
+
+    model = fit(attach(-1 - np.arange(40) % 5), "mlp")
+    today, later, yesterday = (model.predict(attach(days)) for days in (0, 8, -1))
+    np.testing.assert_allclose(today, later, atol=1e-6)
+    assert np.abs(yesterday - later).min() > 1e-5
+
+
 def test_the_time_of_an_event_is_not_the_field_before_its_age():
     def order(age, returned):
         return {"ts": START - timedelta(age), "returned_at": START + timedelta(returned), "age": float(age)}
@@ -301,9 +316,11 @@ def test_the_time_of_an_event_is_not_the_field_before_its_age():
     assert get_kind(fit(rows, "mlp")).age_fields == ("age", "ts", "returned_at")
 
 
-def test_an_event_with_the_date_of_the_row_may_follow_it():
-    now = START + timedelta(hours=9)
-    orders = [{"at": (now - timedelta(days)).date(), "amount": days} for days in (2, 1, 0)]
+@pytest.mark.parametrize("write", [pd.Timestamp.date, pd.Timestamp.normalize], ids=["date", "midnight"])
+@pytest.mark.parametrize(("hour", "zone"), [(9, None), (21, "America/New_York"), (15, "Asia/Tokyo")])
+def test_an_event_with_the_date_of_the_row_may_follow_it(hour, zone, write):
+    now = pd.Timestamp(START + timedelta(hours=hour), tz=zone)
+    orders = [{"at": write(now - timedelta(days)), "amount": days} for days in (2, 1, 0)]
     rows = pd.DataFrame({"now": now, "orders": [orders[:1], orders[:2], orders] * 10, "y": [0, 1] * 15})
     one, two, three = fit(rows, "mlp", spec=TIMED).predict(rows[:3])
     np.testing.assert_allclose(two, three, atol=1e-6)

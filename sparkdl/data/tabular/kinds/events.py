@@ -24,6 +24,7 @@ from sparkdl.data.event_join.plan import ISO_DATE
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.quantities import count_time_units, is_time_span
+from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
 from sparkdl.data.tabular.kinds import base
@@ -50,8 +51,8 @@ class Events(VariableLengthKind):
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
     With neither, the lists must be oldest first. Times without a zone count as UTC, and a date is past only when its
-    day has ended. Timestamps are dates if all the past ones of a history's field are midnights. If no field is listed,
-    `fit` infers the fields and the matches.
+    day has ended, both in UTC and in the row's zone. Timestamps are dates if all the past ones of a history's field are
+    midnights. If no field is listed, `fit` infers the fields and the matches.
 
     Args:
         time: The feature column with the time at which the row is predicted. Events that may be at or after that time
@@ -157,19 +158,22 @@ class Events(VariableLengthKind):
             np.fmax.at(now, row, ages[0])
         ages = [] if now is None else [now[row] - days for days in ages]
 
-        def hide_later(present: Array | float, tolerance: float, first: int) -> None:
-            # `present` is the age of the row's own time, on the scale of `ages`.
-            for key, days in zip(self.times[first:], ages[first:], strict=True):
-                is_date = _find_dates(events.get(key), read(key, read_days), days > present + tolerance, row)
-                days[~(days > present + np.where(is_date, 1 - TIME_TOLERANCE, tolerance))] = np.nan
+        def hide_later(present: Array | float, offsets: Array, tolerance: float, first: int) -> None:
+            # `present` is the age of the row's own time, on the scale of `ages`, and `offsets` are those of its zone.
+            for key, age in zip(self.times[first:], ages[first:], strict=True):
+                days = read(key, read_days)
+                is_date = _find_dates(events.get(key, pa.nulls(len(row))), days, age > present + tolerance, row)
+                span = 1 - TIME_TOLERANCE - offsets.clip(max=0) * (days % 1 == 0)
+                age[~(age > present + np.where(is_date, span, tolerance))] = np.nan
 
         if self.time:
-            hide_later(0.0, tolerance=0.0, first=0)
+            hide_later(0.0, _read_utc_offsets(values.field(self.time))[row], tolerance=0.0, first=0)
         is_late = np.isnan(ages[0]) if self.time and ages else np.zeros(len(row), bool)
         if self.age:
             elapsed = read(self.age, read_numbers)
             if len(ages) > 1:
-                hide_later(ages[0] - _count_days(elapsed, events.get(self.times[0])), TIME_TOLERANCE, first=1)
+                own = events.get(self.times[0], pa.nulls(len(row)))
+                hide_later(ages[0] - _count_days(elapsed, own), _read_utc_offsets(own), TIME_TOLERANCE, first=1)
             ages.insert(0, elapsed)
             is_late |= elapsed < 0
         if is_late.any():
@@ -261,20 +265,30 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
     return np.where(times == NO_TIME, np.nan, times / DAY)
 
 
-def _find_dates(written: pa.Array | None, days: Array, is_past: Array, row: Array) -> Array:
+def _read_utc_offsets(times: pa.Array) -> Array:
+    """Return the days (M,) by which the local clock of each time is ahead of UTC, or 0 if the time has no zone."""
+    if not getattr(times.type, "tz", None):
+        return np.zeros(len(times))
+    offsets = pc.subtract(to_naive_local_time(times, times.type.tz), to_naive_local_time(times, "+00:00"))
+    return np.asarray(offsets.cast(pa.int64()).fill_null(0)) / DAY
+
+
+def _find_dates(written: pa.Array, days: Array, is_past: Array, row: Array) -> Array:
     """Return a mask (M,) of the times that are dates. `written` has them as the user gave them, and `days` as numbers.
 
     Midnights are dates if their history has no other past time, because pandas and JSON write dates as timestamps.
     """
-    is_date: Array = np.bincount(row, is_past & (days % 1 > 0))[row] == 0
-    if written is not None and is_text(written.type):
+    local = days + _read_utc_offsets(written)
+    has_clock = (days % 1 > 0) & (np.abs(local - local.round()) > TIME_TOLERANCE)
+    is_date: Array = np.bincount(row, is_past & has_clock)[row] == 0
+    if is_text(written.type):
         is_date |= np.asarray(pc.match_substring_regex(written.cast(pa.large_string()), ISO_DATE).fill_null(False))
     return is_date
 
 
-def _count_days(ages: Array, times: pa.Array | None) -> Array:
+def _count_days(ages: Array, times: pa.Array) -> Array:
     """Convert the events' ages to days. If `times` holds Unix times, the ages are given in the same unit as those."""
-    if times is None or not is_number(times.type):
+    if not is_number(times.type):
         return ages
     unread = InvalidRowCollector(len(times))
     return read_days("", pc.add(times.cast(pa.float64(), safe=False), ages), (), unread) - read_days(
