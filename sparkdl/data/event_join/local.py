@@ -32,6 +32,8 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
     now, stamps = rows[join.time], events[join.event_time]
     if clock == "time":
         zone = join.zone or normalize_zone(getattr(now.type, "tz", None) or getattr(stamps.type, "tz", None) or "UTC")
+        if getattr(now.type, "tz", None) and getattr(stamps.type, "tz", None):
+            stamps = stamps.cast(now.type)  # tells the model when the row's day ends
         now, _, _ = _read_times(join.time, now, zone)
         times, stamps, lags = _read_times(join.event_time, stamps, zone)
         if _holds_only_midnights(times.drop_null(), zone):

@@ -293,13 +293,15 @@ def test_a_return_later_in_the_day_is_missing_beside_an_age_or_as_a_date(write, 
     assert np.abs(yesterday - later).min() > 1e-5
 
 
-def test_a_return_with_the_date_of_an_evening_west_of_utc_is_missing():
+@pytest.mark.parametrize("zone", ["America/New_York", "UTC"])
+def test_a_return_with_the_date_of_an_evening_west_of_utc_is_missing(zone):
     evenings = pd.Series(pd.date_range(START + timedelta(hours=21), periods=40, tz="America/New_York"))
     rows = pd.DataFrame({"id": range(40), "day": evenings, "y": [0, 1] * 20})
 
     def attach(days):
         returned = (evenings + pd.to_timedelta(days, "D")).dt.date
-        orders = pd.DataFrame({"id": rows.id, "ts": evenings - timedelta(days=9), "returned": returned})
+        ordered = evenings.dt.tz_convert(zone) - timedelta(days=9)
+        orders = pd.DataFrame({"id": rows.id, "ts": ordered, "returned": returned})
         return sparkdl.attach_events(rows, orders, key="id", time="day", event_time="ts")[["events", "y"]]
 
     model = fit(attach(-1 - np.arange(40) % 5), "mlp")
@@ -342,6 +344,31 @@ def test_a_date_stays_a_date_in_a_mixed_history(past, unknown):
     known, mixed, empty = fit(rows, "mlp", spec={"columns": {"orders": kind}}).predict(rows[:3])
     np.testing.assert_allclose(known, mixed, atol=1e-6)
     assert np.abs(known - empty).min() > 1e-5
+
+
+@pytest.mark.parametrize("write", [pd.Timestamp, pd.Timestamp.isoformat])
+@pytest.mark.parametrize(
+    ("now", "times", "kept"),
+    [
+        ("2024-03-11 00:00", ["2024-03-10"], 1),
+        ("2024-11-03 23:30", ["2024-11-02", "2024-11-03"], 1),
+        ("2024-03-05 09:00", ["2024-03-04", "2024-03-05"], 1),
+        ("2024-01-06 09:00", ["2024-01-05 19:00", "2024-01-06 00:00"], 2),
+        ("2024-01-06 21:00", ["2024-01-05 19:00"], 1),
+    ],
+    ids=["day of 23 hours", "day of 25 hours", "local midnights", "midnights of two clocks", "midnight in UTC"],
+)
+def test_a_local_date_ends_with_its_day(now, times, kept, write):
+    def localize(text):
+        return write(pd.Timestamp(text, tz="America/New_York"))
+
+    orders = [{"at": localize(at), "amount": 1.0 + i} for i, at in enumerate(times)]
+    histories = [orders, orders[:kept], orders[: kept - 1]]
+    rows = pd.DataFrame({"now": localize(now), "orders": histories * 10, "y": [0, 1] * 15})
+    kind = Events("now", numbers=["amount"], times=["at"])
+    whole, past, fewer = fit(rows, "mlp", spec={"columns": {"orders": kind}}).predict(rows[:3])
+    np.testing.assert_allclose(whole, past, atol=1e-6)
+    assert np.abs(past - fewer).min() > 1e-5
 
 
 def test_events_on_both_sides_of_an_undeclared_time_are_refused():

@@ -40,6 +40,7 @@ CODE_BITS = 24  # of a hash, which float32 holds exactly
 MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
 TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
+WRITTEN_OFFSET = r":\d\d(?:\.\d+)? ?(?P<hours>[+-]\d\d):?(?P<minutes>\d\d)$"  # of an ISO 8601 time
 MIN_EVENTS = 20  # fewer may all lack a field by chance
 
 Reader = Callable[[str, pa.Array, Markers, InvalidRowCollector], Array]
@@ -51,7 +52,7 @@ class Events(VariableLengthKind):
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
     With neither, the lists must be oldest first. Times without a zone count as UTC, and a date is past only when its
-    day has ended, both in UTC and in the row's zone. Timestamps are dates if all the past ones of a history's field are
+    day has ended in the zone of the row's time. Timestamps are dates if all the past ones of a history's field are
     midnights. If no field is listed, `fit` infers the fields and the matches.
 
     Args:
@@ -161,10 +162,9 @@ class Events(VariableLengthKind):
         def hide_later(present: Array | float, offsets: Array, tolerance: float, first: int) -> None:
             # `present` is the age of the row's own time, on the scale of `ages`, and `offsets` are those of its zone.
             for key, age in zip(self.times[first:], ages[first:], strict=True):
-                days = read(key, read_days)
-                is_date = _find_dates(events.get(key, pa.nulls(len(row))), days, age > present + tolerance, row)
-                span = 1 - TIME_TOLERANCE - offsets.clip(max=0) * (days % 1 == 0)
-                age[~(age > present + np.where(is_date, span, tolerance))] = np.nan
+                written = events.get(key, pa.nulls(len(row)))
+                spans = _measure_spans(written, read(key, read_days), age > present + tolerance, row, offsets)
+                age[~(age > present + np.maximum(spans, tolerance))] = np.nan
 
         if self.time:
             hide_later(0.0, _read_utc_offsets(values.field(self.time))[row], tolerance=0.0, first=0)
@@ -267,23 +267,31 @@ def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRo
 
 def _read_utc_offsets(times: pa.Array) -> Array:
     """Return the days (M,) by which the local clock of each time is ahead of UTC, or 0 if the time has no zone."""
+    if is_text(times.type):
+        parts = pc.extract_regex(times.cast(pa.large_string()), WRITTEN_OFFSET)
+        hours, minutes = (np.asarray(pc.struct_field(parts, [i]).cast(pa.float64()).fill_null(0)) for i in (0, 1))
+        return np.asarray((hours + np.copysign(minutes / 60, hours)) / 24)
     if not getattr(times.type, "tz", None):
         return np.zeros(len(times))
     offsets = pc.subtract(to_naive_local_time(times, times.type.tz), to_naive_local_time(times, "+00:00"))
     return np.asarray(offsets.cast(pa.int64()).fill_null(0)) / DAY
 
 
-def _find_dates(written: pa.Array, days: Array, is_past: Array, row: Array) -> Array:
-    """Return a mask (M,) of the times that are dates. `written` has them as the user gave them, and `days` as numbers.
+def _measure_spans(written: pa.Array, days: Array, is_past: Array, row: Array, row_offsets: Array) -> Array:
+    """Return how long each time (M,) may last in days: until the day ends on the row's clock for a date, otherwise 0.
 
-    Midnights are dates if their history has no other past time, because pandas and JSON write dates as timestamps.
+    `written` has the times as the user gave them, and `days` as numbers. A history holds dates if all its past times
+    are midnights on one clock, because pandas and JSON write dates as timestamps.
     """
-    local = days + _read_utc_offsets(written)
-    has_clock = (days % 1 > 0) & (np.abs(local - local.round()) > TIME_TOLERANCE)
-    is_date: Array = np.bincount(row, is_past & has_clock)[row] == 0
+    offsets = _read_utc_offsets(written)
+    is_date = np.zeros(len(row), bool)
+    for clock in (days, days + offsets):
+        is_date |= np.bincount(row, is_past & (np.abs(clock - clock.round()) > TIME_TOLERANCE))[row] == 0
     if is_text(written.type):
         is_date |= np.asarray(pc.match_substring_regex(written.cast(pa.large_string()), ISO_DATE).fill_null(False))
-    return is_date
+    # A day is shortened only by daylight saving time, since a row in UTC may be a converted local time.
+    shifts = offsets - row_offsets
+    return np.where(is_date, 1 - TIME_TOLERANCE + shifts * (shifts > -1 / 24 - TIME_TOLERANCE), 0.0)
 
 
 def _count_days(ages: Array, times: pa.Array) -> Array:
