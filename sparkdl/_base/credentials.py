@@ -27,10 +27,11 @@ _SECRET_NAME = re.compile(
 _PUBLIC_NAME = re.compile(r"skip.signature|kms.key.id|bucket.key|[._-](file|path|provider|type|enabled)$", re.I)
 _URL = re.compile(r"\b(\w+)(://[^\s\"<>]+)")
 _URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[;?][^@]*=)([^?]+(?:\?[^=]*)?|[^/]+|[^=]+|(?!\d+/).+)(?=@)")
-# In `a:b@c?d=e@f`, the password is either b or b@c?d=e. It counts as the longer one, unless d names a user.
+# In `a:b@c?d=e@f`, the password is either b or b@c?d=e. It counts as the longer one, unless c is a host with a domain
+# or a port and a path, or d names a user.
 _PASSWORD_REST = re.compile(
-    r"^(://[^/:\[]*:\*{3}(?:masked\*{3})?)@[^?]*+"
-    r"(?:(?![?&;](?=[\w.-]*+=)[\w.-]*(?i:user|uid|mail|login|principal)).)+(?=@)"
+    r"(://[^/:\[]*:\*{3}(?:masked\*{3})?)@(?![\w-]+[.:][\w.:,-]+/)"
+    r"([^?]*+(?:(?![?&;](?=[\w.-]*+=)[\w.-]*(?i:user|uid|mail|login|principal)).)+)(?=@)"
 )
 # `a:12/x@b` is either user:password@host or host:port/path. It counts as a password except in these forms.
 _HOST_AND_PORT = re.compile(
@@ -205,7 +206,10 @@ def _mask_connection_strings(text: str, mask: Callable[[str, str], str]) -> str:
         if not _HOST_AND_PORT.match(match[0]):
             rest = _URL_PASSWORD.sub(lambda part: mask(part[1], part[2]), rest)
         rest = _URL_PARAMETER.sub(lambda part: mask(part[1], part[3]) if _is_secret_name(part[2]) else part[0], rest)
-        return scheme + _PASSWORD_REST.sub(r"\1", rest)
+        if longer := _PASSWORD_REST.match(rest):
+            mask("", longer[2])  # remembers it
+            rest = longer[1] + rest[longer.end() :]
+        return scheme + rest
 
     text = _URL.sub(mask_url, text)
     for pattern in (_CONNECTION_SECRET, _LOGIN_SECRET):

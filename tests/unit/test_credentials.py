@@ -90,9 +90,15 @@ def test_the_start_of_a_password_stays_an_ordinary_word():
     assert redact_text("training failed") == "training failed"
 
 
-def test_the_shorter_reading_of_an_ambiguous_password_is_remembered():
+@pytest.mark.parametrize("rest", ["db:5432/x?application_name=etl@prod", "db.example/x?owner=a@b.example&f=csv"])
+def test_an_at_sign_in_a_query_does_not_hide_an_evident_host(rest):
+    assert redact(f"postgresql://me:hunter22@{rest}") == f"postgresql://me:***@{rest}"
+
+
+def test_both_readings_of_an_ambiguous_password_are_remembered():
     assert redact("postgresql://me:autumn-leaf@db/x?tag=a@b") == "postgresql://me:***@b"
     assert redact_text("autumn-leaf was refused") == "*** was refused"
+    assert redact_text("autumn-leaf@db/x?tag=a was refused") == "***@*** was refused"
 
 
 @pytest.mark.parametrize("url", ["jdbc:sqlserver://db:1433;user=me@corp", "http://a.example:8080/x?to=me@corp.example"])
