@@ -182,12 +182,11 @@ def _find_next_file(file: BinaryIO, file_format: str) -> int | None:
     if file_format != "MP3":
         return None
     file.seek(cast(re.Match[bytes], MP3_TRAILER.match(_peek(file, 0))).end(), io.SEEK_CUR)
-    has_tag = (tag := _peek(file, 0)).startswith(b"ID3")
-    if has_tag:  # its header of 10 bytes ends with the size, in 7-bit digits
-        file.seek(10 + sum(digit << 7 * place for place, digit in enumerate(tag[9:5:-1])), io.SEEK_CUR)
+    has_tag = _peek(file, 0).startswith(b"ID3")
+    while (rest := _peek(file, 0)).startswith(b"ID3"):  # its header of 10 bytes ends with the size, in 7-bit digits
+        file.seek(10 + sum(digit << 7 * place for place, digit in enumerate(rest[9:5:-1])), io.SEEK_CUR)
         file.seek(cast(re.Match[bytes], ID3_END.match(_peek(file, 0))).end(), io.SEEK_CUR)
     start = max(file.tell(), 1)
-    rest = _peek(file, 0)
     has_frames = (has_tag or len(rest) == HEADER_BYTES) and AUDIO_SIGNATURE.match(rest)
     return start if has_frames else _find_start(file, start)
 

@@ -134,6 +134,7 @@ TAGS = {
     "none": b"",
     "ID3v1": b"TAG" + bytes(125),
     "ID3v2": b"ID3\4\0\0\0\0\x40\0" + bytes(8192),
+    "two ID3v2": 2 * (b"ID3\4\0\0\0\0\0\x20" + bytes(32)),
     "lyrics": b"LYRICSBEGIN" + b"la " * 50 + b"000161LYRICS200TAG" + bytes(125),
     "cover": b"APETAGEX" + np.random.default_rng(0).bytes(100_000) + b"APETAGEX" + bytes(24),
 }
