@@ -140,5 +140,5 @@ def _collect_classes(source: Source, spec: DataSpec, name: str) -> tuple[Any, ..
 def _count_texts(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Yield the row count of each value of each batch's only column, in the form that `Source.tally` sums."""
     for batch in batches:
-        values, counts = batch.column(0).drop_null().cast(pa.string()).value_counts().flatten()
+        values, counts = batch.column(0).cast(pa.string()).drop_null().value_counts().flatten()
         yield pa.record_batch({"value": values, "unused": pa.repeat(0, len(values)), "count": counts})
