@@ -173,6 +173,7 @@ def test_the_report_leads_with_the_decisions_on_its_rows(models, tmp_path):
         model.report(rows, key="order")
 
 
+@pytest.mark.long
 def test_the_report_shows_any_key(models, tmp_path):
     report = models["name"].report(TEST.assign(id=[uuid.UUID(int=i) for i in range(len(TEST))]))
     page = opened(report.html, tmp_path).partition("<main>")[2]
