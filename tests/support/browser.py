@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 __all__ = ["opened"]
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
+OFFLINE = ("--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync")
 COMPLAINT = re.compile(r"CONSOLE.*|.*Uncaught.*")
 
 
@@ -22,7 +24,8 @@ def opened(page: str, folder: Path, width: int = 1280) -> str:
         pytest.skip("no Chromium")
     file = folder / "page.html"
     file.write_text(page, "utf-8")
-    options = ["--headless", "--no-sandbox", "--disable-gpu", "--enable-logging=stderr", f"--window-size={width},900"]
+    options = ["--headless", "--disable-gpu", "--enable-logging=stderr", f"--window-size={width},900", *OFFLINE]
+    options += ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium refuses to start as root otherwise
     options += ["--virtual-time-budget=3000", f"--user-data-dir={folder / 'browser'}", "--dump-dom", file.as_uri()]
     done = subprocess.run([browser, *options], capture_output=True, text=True, timeout=240, check=False)
     assert not COMPLAINT.findall(done.stderr)
