@@ -268,20 +268,20 @@ COMMANDS = {
 }
 
 
-def stop_and_repeat(command, store, folder, number, has_new_input):
+def stop_and_repeat(command, store, folder, number, has_new_input, first=1, step=1):
     """Stop a command at each moment with the signal `number`, repeat it, and check that no row is lost or repeated.
 
-    `folder` takes local files. Returns the number of moments.
+    `folder` takes local files. `first` and `step` select a share of the moments. Returns the number of stops.
     """
     words = _prepare(command, store, folder)
     initial = store.read_all()
     source = os.path.commonpath([name.partition("/")[0] for name in command.inputs])
     ids = store.read_ids(source)
-    for moment in itertools.count(1):
+    for stops, moment in enumerate(itertools.count(first, step)):
         store.reset(initial)
         with _restore_session():
             if not store.run_until_signal(words, number, moment):
-                return moment - 1
+                return stops
         expected = ids
         if has_new_input and "/" in command.inputs[-1]:
             store.put_rows(f"{os.path.dirname(command.inputs[-1])}/new.parquet", 9)
