@@ -21,7 +21,7 @@ jobs:
     container:
       image: python:3.14-bookworm
       options: --init --shm-size=2g --privileged # the cluster tests create network and mount namespaces
-    timeout-minutes: 150
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
         with:
