@@ -55,7 +55,7 @@ TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg serve test
 PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -p tests.support.without_source_constants
 QUICK_TESTS := $(PYTEST) $(LONG)
 # Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy. The shared
-# sessions fill the 48 MB code cache that a JVM has without C2. With C2, they would take more time in total.
+# sessions fill the 48 MB code cache that a JVM has without C2. C2 pays only when they run every case.
 LONG_TESTS  := env SPARK_SUBMIT_OPTS=-XX:ReservedCodeCacheSize=240m $(PYTEST) -n 3 -m long
 # The fixed long tests are those that .ci/nightly does not list, and a lost executor on a standalone cluster.
 FIXED       := -m "long and not nightly" tests/platforms/test_standalone.py::test_job_survives_a_hung_executor \

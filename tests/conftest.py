@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.draws import GRID
 from tests.support.one_core import one_core as one_core
-from tests.support.spark_processes import JVM, PRELOADED_WORKERS, ROOT, SMALL_QUERIES
+from tests.support.spark_processes import JVM, LASTING_JVM, PRELOADED_WORKERS, ROOT, SMALL_QUERIES
+from tests.support.tiers import DIVIDED_TESTS
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -85,15 +87,18 @@ def spark_settings() -> dict[str, str]:
 
 
 @pytest.fixture(scope="session")
-def spark(tmp_path_factory: pytest.TempPathFactory, spark_settings: dict[str, str]) -> Iterator[SparkSession]:
+def spark(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, spark_settings: dict[str, str]
+) -> Iterator[SparkSession]:
     """The shared Spark session: two local task slots, two attempts per task, no files in the project."""
     from pyspark.sql import SparkSession
 
     os.environ.pop("SPARK_HOME", None)  # another Spark's jars must not be mixed with this pyspark
     os.environ.update(PYSPARK_PYTHON=sys.executable, PYSPARK_DRIVER_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
     scratch = tmp_path_factory.mktemp("spark")
+    is_lasting = GRID == "all" and any(DIVIDED_TESTS in item.nodeid for item in request.session.items)
     settings = {
-        "spark.driver.extraJavaOptions": JVM,
+        "spark.driver.extraJavaOptions": LASTING_JVM if is_lasting else JVM,
         "spark.driver.bindAddress": "127.0.0.1",
         "spark.driver.host": "127.0.0.1",
         "spark.executorEnv.PYTHONPATH": python_path(),

@@ -15,6 +15,8 @@ PLAIN_JVM = (
 )
 # The class archive built by `make test`. The JVM ignores a missing or incompatible archive.
 JVM = f'{PLAIN_JVM} -Xlog:disable -XX:SharedArchiveFile="{ROOT}/.venv/spark.jsa"'
+# For a JVM that plans queries for many minutes, which repays the optimizing compiler.
+LASTING_JVM = f"{JVM} -XX:TieredStopAtLevel=4 -XX:CompileThresholdScaling=1"
 # For sessions that run many queries on a few rows, where generating code and describing plans cost more than the work.
 SMALL_QUERIES = {
     "spark.sql.artifact.isolation.enabled": "false",  # the class loader of an isolated session asks the driver by RPC
