@@ -224,6 +224,7 @@ def test_an_executor_uses_only_trusted_files_of_the_driver_for_its_processor(
     path.unlink()
     if fault == "another processor":
         monkeypatch.setattr(cache, "hash_compile_target", lambda: "other")
+        monkeypatch.setattr(cache, "_hash_portable_target", lambda: "other-level")  # the driver's code may be portable
         cache.find_writable_folder.cache_clear()
     monkeypatch.setattr(cache, "_load_received", dict)
     assert kernel.read(SIGNATURE) is None
