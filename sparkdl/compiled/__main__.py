@@ -40,7 +40,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.portable and (levels := list_portable_settings()):
         # numba reads its target once, so each level needs a process.
         command = _build_command(args, *["--quiet"] * args.quiet, *(("--export", args.export) if args.export else ()))
-        return int(any(subprocess.run(command, env=os.environ | level, check=False).returncode for level in levels))
+        environment = dict(os.environ)
+        if args.export and (folder := find_writable_folder()):
+            # Executors would prefer portable code from this host's cache, which would change the rounding of its jobs.
+            environment["NUMBA_CACHE_DIR"] = str(folder.parent / "packed")
+        return int(any(subprocess.run(command, env=environment | level, check=False).returncode for level in levels))
     code = _compile_in_processes(args, dtypes)
     if args.export and not code:
         for kernel in KERNELS:

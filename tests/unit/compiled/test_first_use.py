@@ -39,6 +39,19 @@ command.list_kernel_modules = lambda: ("sparkdl.ops.fast.dropout",)
 command.main(["--worker"])
 result = command.main(["--quiet"])
 """
+ONE_MODULE_COMMAND = """
+import sys
+from sparkdl.compiled import __main__ as command
+command.list_kernel_modules = lambda: ("sparkdl.ops.fast.dropout",)
+command._build_command = lambda args, *options: [sys.executable, __file__, "--only", "float32", *options]
+sys.exit(command.main())
+"""
+PACK = """
+import subprocess, sys
+from sparkdl.compiled.cache import list_cached_kernels
+subprocess.run([sys.executable, "command.py", "--portable", "--export", "exported"], check=True, stdout=sys.stderr)
+result = [path.name for path in list_cached_kernels()]
+"""
 IN_BACKGROUND = """
 import pathlib, sys
 sys.path[0] = pathlib.Path("ignored")  # as in a script, the working directory is not searched; nor is a Path
@@ -138,6 +151,13 @@ def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_p
         assert run(program, NUMBA_CACHE_DIR=cache, **level)["compiled"] == 1
     report = run(SUM, NUMBA_CACHE_DIR=cache)
     assert (report["loaded"], report["compiled"]) == (1, 0)
+
+
+@pytest.mark.long
+def test_packing_leaves_no_code_that_the_driver_would_send_to_its_executors(run: RunProgram, tmp_path: Path) -> None:
+    (tmp_path / "command.py").write_text(ONE_MODULE_COMMAND)
+    assert run(PACK, TMPDIR=str(tmp_path))["result"] == []
+    assert len({path.parent for path in tmp_path.glob("exported/*/*.kernel")}) == len(list_portable_settings())
 
 
 @pytest.mark.long
