@@ -10,6 +10,7 @@ import itertools
 import os
 import re
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
@@ -40,6 +42,7 @@ NOT_REACHED = 77
 # An erasure has a hundred moments in its private drafts, each of which costs two fits. `train` covers their kinds.
 REGISTRY_DRAFT = re.compile(r"/registry/.*(/work/|\.staging-)")
 DRAFT_STRIDE = 11
+SHARD_FOLDERS = "blockmgr-*/sparkdl-*"
 TRAINING = """
 [model]
 layers = [{ kind = "dense", units = 1 }]
@@ -177,7 +180,7 @@ def _receive_accumulators():
 
 @contextlib.contextmanager
 def _restore_session():
-    """Undo what a killed fork leaves in the shared JVM: job tags, settings, cached RDDs and references to objects."""
+    """Undo what a killed fork leaves in the shared session: job tags, settings, cached RDDs, shards and objects."""
     if (spark := SparkSession._instantiatedSession) is None:
         yield
         return
@@ -185,6 +188,8 @@ def _restore_session():
     properties = context._jsc.sc().getLocalProperties().clone()
     settings = spark.conf.getAll
     cached = {*context._jsc.getPersistentRDDs()}
+    scratch = Path(context.getConf().get("spark.local.dir"))
+    shards = {*scratch.glob(SHARD_FOLDERS)}
     first = context._jvm.java.lang.Object()
     yield
     last = context._jvm.java.lang.Object()
@@ -200,6 +205,8 @@ def _restore_session():
     for key, rdd in dict(context._jsc.getPersistentRDDs()).items():
         if key not in cached:
             rdd.unpersist()
+    for folder in {*scratch.glob(SHARD_FOLDERS)} - shards:
+        shutil.rmtree(folder, ignore_errors=True)  # a task of the fork's last job may still use it
 
 
 def rewrite_rows(path):
