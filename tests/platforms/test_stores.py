@@ -45,6 +45,7 @@ def session(tools, tmp_path_factory):
     settings = {
         "spark.driver.extraClassPath": os.pathsep.join(map(str, jars)),
         "spark.driver.extraJavaOptions": PLAIN_JVM,
+        "spark.local.dir": tmp_path_factory.mktemp("scratch"),
         "spark.log.level": "OFF",
         "spark.sql.codegen.wholeStage": "false",
         "spark.sql.warehouse.dir": tmp_path_factory.mktemp("warehouse"),
