@@ -33,6 +33,8 @@ _PASSWORD_REST = re.compile(
     r"(://[^/:\[]*:\*{3}(?:masked\*{3})?)@(?![\w-]+[.:][\w.:,-]+/)"
     r"([^?]*+(?:(?![?&;](?=[\w.-]*+=)[\w.-]*(?i:user|uid|mail|login|principal)).)+)(?=@)"
 )
+_PASSWORD_BEFORE_PATH = re.compile(r"([^/]+)@[^/@]*/")  # the shorter reading of `b@c/d`, if another at sign follows
+_INNER_URL_PASSWORD = re.compile(r"(?<=\w)(://[^/:\[]*:)(?!\d+[/;?,&])((?:(?!://).)+)(?=@)")
 # `a:12/x@b` is either user:password@host or host:port/path. It counts as a password except in these forms.
 _HOST_AND_PORT = re.compile(
     r"(\w*hdfs|viewfs|alluxio|ofs)://[\w.-]+:\d+/|https?://([\w.-]+:(80|443)|(localhost|[\w-]+\.[\w.-]+):\d{4,5})/"
@@ -201,15 +203,20 @@ def _mask_secret(secret: str) -> str:
 def _mask_connection_strings(text: str, mask: Callable[[str, str], str]) -> str:
     """Mask credentials in URLs and connection strings. `mask(prefix, secret)` returns the replacement for both."""
 
+    def mask_password(match: re.Match[str]) -> str:
+        if shorter := _PASSWORD_BEFORE_PATH.match(match[2]):
+            mask("", shorter[1])  # remembers it
+        return mask(match[1], match[2])
+
     def mask_url(match: re.Match[str]) -> str:
         scheme, rest = match.groups()
         if not _HOST_AND_PORT.match(match[0]):
-            rest = _URL_PASSWORD.sub(lambda part: mask(part[1], part[2]), rest)
+            rest = _URL_PASSWORD.sub(mask_password, rest)
         rest = _URL_PARAMETER.sub(lambda part: mask(part[1], part[3]) if _is_secret_name(part[2]) else part[0], rest)
         if longer := _PASSWORD_REST.match(rest):
             mask("", longer[2])  # remembers it
             rest = longer[1] + rest[longer.end() :]
-        return scheme + rest
+        return scheme + _INNER_URL_PASSWORD.sub(mask_password, rest)
 
     text = _URL.sub(mask_url, text)
     for pattern in (_CONNECTION_SECRET, _LOGIN_SECRET):

@@ -95,6 +95,23 @@ def test_an_at_sign_in_a_query_does_not_hide_an_evident_host(rest):
     assert redact(f"postgresql://me:hunter22@{rest}") == f"postgresql://me:***@{rest}"
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://me:{0}@h.example/x?proxy=http://u:{1}@p:3128",
+        "postgresql://me:{0}@db.example/x?a=1,postgresql://me:{1}@db2/x",
+        "https://h.example/x?proxy=http://u:{1}@p:3128&next=http://h.example:8080/to/a@b.example",
+    ],
+)
+def test_the_password_of_a_url_within_a_url_is_masked(url):
+    assert redact(url.format("hunter22", "other-secret")) == url.format("***", "***")
+
+
+def test_a_password_is_remembered_if_the_path_has_an_at_sign():
+    assert "winter-tree" not in redact("git+https://me:winter-tree@git.example/org/repo@v1.0")
+    assert redact_text("winter-tree was refused") == "*** was refused"
+
+
 def test_both_readings_of_an_ambiguous_password_are_remembered():
     assert redact("postgresql://me:autumn-leaf@db/x?tag=a@b") == "postgresql://me:***@b"
     assert redact_text("autumn-leaf was refused") == "*** was refused"
