@@ -40,8 +40,9 @@ ID3_END = re.compile(rb"(?s)(3DI.{7})?\0*")  # the footer and the padding of an 
 # The start of a WAV, Ogg, FLAC or MP3 file that is joined to another. It is too long to match by chance. After "riff",
 # a FLAC file quotes the header of its source.
 FILE_START = re.compile(
-    rb"(?s)RIFF(?<!riffRIFF).{4}WAVE|OggS\0\x02|fLaC[\0\x80]\0\0\x22|\xff[\xe2-\xfb].{2,4}\0{9,32}(Xing|Info)"
+    rb"(?s)R(IFF|F64)(?<!riff....).{4}WAVE|OggS\0\x02|fLaC[\0\x80]\0\0\x22|\xff[\xe2-\xfb].{2,4}\0{9,32}(Xing|Info)"
 )
+TAG_OR_FILE_START = re.compile(FILE_START.pattern + rb"|ID3[\2-\4]\0.[\0-\x7f]{4}")
 SEARCH_BYTES = 1 << 16  # also more than the FLAC decoder reads ahead
 OGG_FIRST_PAGE, OGG_LAST_PAGE = 2, 4  # flags
 OGG_HEADER_BYTES = 27  # the last of which counts the page's segments, whose sizes follow
@@ -117,7 +118,8 @@ def _iter_blocks(recording: Recording) -> Iterator[tuple[int, Array]]:
         return
     file = _rewind(recording)
     # libsndfile stops at the end of the first of several joined files.
-    start: int | None = 0
+    after_tags = _skip_tags(file, 0)  # libsndfile fails on large or padded ones
+    start: int | None = after_tags if AUDIO_SIGNATURE.match(_peek(file, 0)) else 0
     while start is not None:
         end = _find_end(file, start)
         rest = yield from _iter_file_blocks(cast(BinaryIO, _FilePart(file, start, end)))
@@ -147,8 +149,9 @@ def _find_end(file: BinaryIO, start: int) -> int:
     """Return the end of the WAV file or Ogg stream at `start`. For another format, return the end of `file`."""
     size = file.seek(0, io.SEEK_END)
     position = file.seek(start)
-    if (header := _peek(file, 0)).startswith(b"RIFF"):
-        return _find_start(file, start + 8 + int.from_bytes(header[4:8], "little")) or size
+    if (header := _peek(file, 0)).startswith((b"RIFF", b"RF64")):
+        length = int.from_bytes(header[4:8] if header.startswith(b"RIFF") else header[20:28], "little")
+        return _find_start(file, start + 8 + length) or size
     flags = OGG_FIRST_PAGE
     while len(header := file.read(OGG_HEADER_BYTES)) == OGG_HEADER_BYTES and header.startswith(b"OggS"):
         if header[5] & ~flags & OGG_FIRST_PAGE:  # consecutive first pages belong to simultaneous streams
@@ -182,20 +185,30 @@ def _find_next_file(file: BinaryIO, file_format: str) -> int | None:
     if file_format != "MP3":
         return None
     file.seek(cast(re.Match[bytes], MP3_TRAILER.match(_peek(file, 0))).end(), io.SEEK_CUR)
-    has_tag = _peek(file, 0).startswith(b"ID3")
+    start = max(file.tell(), 1)
+    if len(rest := _peek(file, 0)) == HEADER_BYTES and AUDIO_SIGNATURE.match(rest) and not rest.startswith(b"ID3"):
+        return start
+    while (found := _find_start(file, start, TAG_OR_FILE_START)) is not None:
+        start = _skip_tags(file, found)
+        if AUDIO_SIGNATURE.match(_peek(file, 0)) or start == found:
+            return start
+    return None
+
+
+def _skip_tags(file: BinaryIO, start: int) -> int:
+    """Move the file's position past any ID3v2 tags at `start`, and return it."""
+    file.seek(start)
     while (rest := _peek(file, 0)).startswith(b"ID3"):  # its header of 10 bytes ends with the size, in 7-bit digits
         file.seek(10 + sum(digit << 7 * place for place, digit in enumerate(rest[9:5:-1])), io.SEEK_CUR)
         file.seek(cast(re.Match[bytes], ID3_END.match(_peek(file, 0))).end(), io.SEEK_CUR)
-    start = max(file.tell(), 1)
-    has_frames = (has_tag or len(rest) == HEADER_BYTES) and AUDIO_SIGNATURE.match(rest)
-    return start if has_frames else _find_start(file, start)
+    return file.tell()
 
 
-def _find_start(file: BinaryIO, start: int) -> int | None:
+def _find_start(file: BinaryIO, start: int, pattern: re.Pattern[bytes] = FILE_START) -> int | None:
     """Return the offset of the first joined file at or after `start`, or None. It moves the file's position."""
     for offset in range(start, file.seek(0, io.SEEK_END), SEARCH_BYTES):
         file.seek(offset)
-        if match := FILE_START.search(file.read(SEARCH_BYTES + HEADER_BYTES)):
+        if match := pattern.search(file.read(SEARCH_BYTES + HEADER_BYTES)):
             return offset + match.start()
     return None
 

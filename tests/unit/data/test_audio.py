@@ -141,7 +141,7 @@ TAGS = {
 
 
 @pytest.mark.parametrize("tag", TAGS)
-@pytest.mark.parametrize("file_format", FORMATS)
+@pytest.mark.parametrize("file_format", [*FORMATS, "RF64"])
 def test_joined_files_are_read_to_their_end(file_format, tag):
     parts = [encode(NOISE[: int(seconds * RATE)], file_format) for seconds in (0.1, 6, 0.1, 4)]
     joined = b"".join(part + TAGS[tag] for part in parts)
@@ -160,6 +160,20 @@ def test_mp3_frames_without_a_length_header_may_follow_a_tag(end):
     first = encode(NOISE[:RATE], "MP3")
     frames = encode(NOISE[: RATE // 4], "MP3").replace(b"Xing", bytes(4))
     assert len(decode(first + TAGS["ID3v2"] + end + frames)) == RATE + len(decode(frames))
+
+
+@pytest.mark.parametrize("trailer", TAGS)
+def test_mp3_frames_without_a_length_header_may_follow_any_trailer(trailer):
+    first = encode(NOISE[:RATE], "MP3") + TAGS[trailer] + TAGS["ID3v1"]
+    frames = encode(NOISE[: RATE // 4], "MP3").replace(b"Xing", bytes(4))
+    assert len(decode(first + TAGS["ID3v2"] + frames)) == RATE + len(decode(frames))
+
+
+@pytest.mark.parametrize("rest", [bytes(50), b"ID3\3\0\0\0\4\0\0" + bytes(65536)], ids=["padding", "large tag"])
+@pytest.mark.parametrize("file_format", ["MP3", "FLAC"])
+def test_a_file_may_start_with_padded_or_several_tags(file_format, rest):
+    plain = encode(NOISE[:RATE], file_format)
+    np.testing.assert_allclose(decode(TAGS["ID3v2"] + rest + plain), decode(plain), atol=1e-6)
 
 
 @pytest.mark.parametrize("file_format", ["MP3", "FLAC"])
