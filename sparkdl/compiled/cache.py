@@ -77,8 +77,8 @@ def _iter_cache_folders() -> Iterator[Path]:
     """Yield the kernel cache folders to search: the writable folder and any read-only ones of higher priority."""
     environment = Path(sys.prefix, ENVIRONMENT_FOLDER)
     if (portable := _hash_portable_target()) is not None:
-        # These come first, so that all hosts of a level round alike, whatever their own caches hold.
-        roots = environment, next(_list_cache_roots(prefer_package=True))
+        # These come first, so that all hosts of a level round alike. Executors receive them from the same roots.
+        roots = environment, *_list_cache_roots(prefer_package=True)
         yield from (root / _make_cache_folder_name(portable) for root in roots)
     yield environment / _make_cache_folder_name()
     for root in _list_cache_roots(prefer_package=True):

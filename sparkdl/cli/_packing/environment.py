@@ -75,7 +75,6 @@ class Environment:
         self._run_python("remove Spark's packages", "-m", "pip", "uninstall", "--yes", "pip", "py4j", "pyspark")
         self._reject_editable_packages()
         shutil.rmtree(self._packages / "sparkdl", ignore_errors=True)  # a requirement's copy
-        # The copy includes the package's kernel cache, which `add_kernels` can reuse.
         shutil.copytree(PACKAGE, self._packages / "sparkdl", ignore=shutil.ignore_patterns("*.pyc"))
         for name in UNUSED:
             shutil.rmtree(self._packages / name, ignore_errors=True)

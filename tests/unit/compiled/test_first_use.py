@@ -154,6 +154,15 @@ def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_p
 
 
 @pytest.mark.long
+def test_the_driver_uses_the_portable_code_of_a_package_that_is_read_only(run: RunProgram, tmp_path: Path) -> None:
+    program = "from sparkdl.ops.fast import norm; norm._sum_columns.load_or_compile('float32')"
+    for level in list_portable_settings():
+        assert run(program, TMPDIR=str(tmp_path), **level)["compiled"] == 1
+    report = run(SUM, TMPDIR=str(tmp_path))
+    assert (report["loaded"], report["compiled"]) == (1, 0)
+
+
+@pytest.mark.long
 def test_packing_leaves_no_code_that_the_driver_would_send_to_its_executors(run: RunProgram, tmp_path: Path) -> None:
     (tmp_path / "command.py").write_text(ONE_MODULE_COMMAND)
     assert run(PACK, TMPDIR=str(tmp_path))["result"] == []
