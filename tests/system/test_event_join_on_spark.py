@@ -49,6 +49,23 @@ def test_a_column_of_midnights_holds_dates(spark, last, count):
     assert len(attach_events(rows, events, key="user", time="at").first().events) == count
 
 
+@pytest.mark.parametrize(
+    ("returned", "kind"),
+    [
+        ("TIMESTAMP'2024-03-09'", "timestamp"),
+        ("'2024-03-09T10:00+09:00'", "timestamp"),
+        ("'2024-03-09T10:00'", "timestamp_ntz"),
+    ],
+)
+def test_the_time_of_an_event_has_a_zone_if_a_field_has_one(spark, returned, kind):
+    rows = spark.sql("SELECT 1 AS user, DATE'2024-03-10' AS at")
+    events = spark.sql(f"SELECT 1 AS user, '2024-03-08T09:00' AS at, {returned} AS returned")
+    joined = attach_events(rows, events, key="user", time="at", zone="Asia/Tokyo")
+    assert joined.selectExpr("typeof(events[0].at)").first()[0] == kind
+    local = attach_events(rows.toArrow(), events.toArrow(), key="user", time="at", zone="Asia/Tokyo")
+    assert joined.toArrow()["events"].to_pylist() == local["events"].to_pylist()
+
+
 def test_local_events_and_unusual_columns(spark):
     rows = spark.sql("SELECT 1 AS User, DATE'2024-03-10' AS `a.day`, map('k', 1) AS known, 2 AS key0")
     events = pd.DataFrame({"user": [1], "a.day": pd.to_datetime(["2024-03-08"]), "age": pd.Categorical(["old"])})

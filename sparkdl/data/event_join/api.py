@@ -55,7 +55,7 @@ def attach_events(
         fields: Columns of `events` to include. Defaults to all except the key and nested columns. Leave out any that
             is filled in after the event, such as its final status.
         zone: Time zone of the dates and times that have none. Defaults to that of the other time column, which on Spark
-            is the session's, or else to UTC.
+            is the session's, or else to UTC. If a field has a time zone or an offset, the attached times have one too.
 
     Returns:
         The rows with the new column. A pandas DataFrame keeps its order and index, and the column is backed by Arrow.

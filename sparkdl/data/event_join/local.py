@@ -20,6 +20,7 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 
 CHUNK_EVENTS = 1 << 18  # per chunk of the result, which bounds the temporary arrays
+UTC_NAMES = ("UTC", "Etc/UTC", "GMT", "+00:00")
 
 
 def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.ChunkedArray:
@@ -31,11 +32,14 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
     clock, delay = join.choose_clock(*types)
     now, stamps = rows[join.time], events[join.event_time]
     if clock == "time":
-        zone = join.zone or normalize_zone(getattr(now.type, "tz", None) or getattr(stamps.type, "tz", None) or "UTC")
-        if getattr(now.type, "tz", None) and getattr(stamps.type, "tz", None):
-            stamps = stamps.cast(now.type)  # tells the model when the row's day ends
+        zones = [each for each in (join.zone, getattr(now.type, "tz", ""), getattr(stamps.type, "tz", "")) if each]
+        zone = normalize_zone(zones[0]) if zones else "UTC"
         now, _, _ = _read_times(join.time, now, zone)
         times, stamps, lags = _read_times(join.event_time, stamps, zone)
+        if stamps.type.tz or (zones and any(_has_zone(events[name]) for name in fields)):
+            # The model compares the fields with this time plus the age, and ends their dates in its zone.
+            local = join.zone or next((each for each in zones if each not in UTC_NAMES), "UTC")
+            stamps = times.cast(pa.timestamp("us", local))
         if _holds_only_midnights(times.drop_null(), zone):
             lags = DAY - 1
     else:
@@ -111,6 +115,13 @@ def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Ar
     micros = pc.if_else(has_offset, parsed.cast(pa.int64()), _attach_zone(parsed, zone).cast(pa.int64()))
     is_date = pc.match_substring_regex(texts, plan.ISO_DATE).fill_null(False).to_numpy(zero_copy_only=False)
     return micros, pc.if_else(has_offset, to_naive_local_time(parsed, zone), parsed), (DAY - 1) * is_date
+
+
+def _has_zone(values: pa.Array) -> bool:
+    """Return whether a column holds timestamps with a time zone, or ISO 8601 strings with an offset."""
+    if is_text(values.type):
+        return bool(pc.any(pc.match_substring_regex(values, plan.ZONED_TIME)).as_py())
+    return bool(getattr(values.type, "tz", None))
 
 
 def _holds_only_midnights(micros: pa.Array, zone: str) -> bool:

@@ -24,6 +24,7 @@ DAY = 86_400_000_000  # microseconds
 ISO_TIME = r"^\d{4}-\d\d-\d\d([T ]\d\d:\d\d.*)?$"
 ISO_DATE = r"^\d{4}-\d\d-\d\d$"
 UTC_OFFSET = r":\d\d(\.\d+)? ?(Z|UTC|[+-]\d\d(:?\d\d)?)$"
+ZONED_TIME = r"^\d{4}-\d\d-\d\d[T ][\d:]+" + UTC_OFFSET
 WHOLE_NUMBER = r"^0*(\d+)(\.0*)?$"
 NO_TIME = ("", "?", "NA", "N/A", "NaN", "NaT", "null")
 BAD_TIME = "column {!r} must hold ISO 8601 times such as 2024-01-31 09:30, or be converted to timestamps; got "

@@ -44,6 +44,9 @@ def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame) -> DataFr
         zone = F.current_timezone() if has_zone and not join.zone else F.lit(join.zone or "UTC")
         now, _, _ = _read_times(join.time, kinds[0], zone)
         time, stamp, lag = _read_times(join.event_time, kinds[1], zone)
+        may_be_local = (has_zone or join.zone) and not getattr(kinds[1], "tz", None)
+        if may_be_local and _has_zone(events, {name: event_types[name] for name in fields}):
+            stamp = F.timestamp_micros(time)  # the model compares the fields with this time plus the age
         if not pa.types.is_date(kinds[1]):
             lag = F.when(events.where(~_is_midnight(time, zone)).exists(), lag).otherwise(DAY - 1)
     else:
@@ -143,6 +146,14 @@ def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Col
     shown = F.convert_timezone(F.lit("UTC"), zone, utc)
     lag = F.when(texts.rlike(plan.ISO_DATE), DAY - 1).otherwise(0)
     return F.coalesce(instants, count_micros(local)), F.coalesce(shown, local), lag
+
+
+def _has_zone(events: DataFrame, types: plan.Types) -> bool:
+    """Return whether a column holds timestamps with a time zone, or ISO 8601 strings with an offset."""
+    if any(getattr(kind, "tz", None) for kind in types.values()):
+        return True
+    matches = [quote_column(name).rlike(plan.ZONED_TIME) for name, kind in types.items() if is_text(kind)]
+    return bool(matches) and not events.where(F.array_contains(F.array(*matches), True)).isEmpty()
 
 
 def _is_midnight(micros: Column, zone: Column) -> Column:

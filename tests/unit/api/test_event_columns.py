@@ -20,6 +20,7 @@ from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
+NEW_YORK = "America/New_York"
 START = datetime(2024, 1, 1)
 SHOPS = ["north", "south", "east", "west"]
 TIMED = {"columns": {"orders": {"kind": "events", "time": "now"}}}
@@ -293,21 +294,42 @@ def test_a_return_later_in_the_day_is_missing_beside_an_age_or_as_a_date(write, 
     assert np.abs(yesterday - later).min() > 1e-5
 
 
-@pytest.mark.parametrize("zone", ["America/New_York", "UTC"])
-def test_a_return_with_the_date_of_an_evening_west_of_utc_is_missing(zone):
-    evenings = pd.Series(pd.date_range(START + timedelta(hours=21), periods=40, tz="America/New_York"))
-    rows = pd.DataFrame({"id": range(40), "day": evenings, "y": [0, 1] * 20})
+@pytest.mark.parametrize(
+    ("row_zone", "event_zone", "zone"),
+    [(NEW_YORK, NEW_YORK, ""), (NEW_YORK, "UTC", ""), ("UTC", NEW_YORK, ""), ("UTC", "UTC", NEW_YORK)],
+)
+def test_a_return_with_the_date_of_an_evening_west_of_utc_is_missing(row_zone, event_zone, zone):
+    evenings = pd.Series(pd.date_range(START + timedelta(hours=21), periods=40, tz=NEW_YORK))
+    rows = pd.DataFrame({"id": range(40), "day": evenings.dt.tz_convert(row_zone), "y": [0, 1] * 20})
 
     def attach(days):
         returned = (evenings + pd.to_timedelta(days, "D")).dt.date
-        ordered = evenings.dt.tz_convert(zone) - timedelta(days=9)
+        ordered = evenings.dt.tz_convert(event_zone) - timedelta(days=9)
         orders = pd.DataFrame({"id": rows.id, "ts": ordered, "returned": returned})
-        return sparkdl.attach_events(rows, orders, key="id", time="day", event_time="ts")[["events", "y"]]
+        return sparkdl.attach_events(rows, orders, key="id", time="day", event_time="ts", zone=zone)[["events", "y"]]
 
     model = fit(attach(-1 - np.arange(40) % 5), "mlp")
     today, later, yesterday = (model.predict(attach(days)) for days in (0, 8, -1))
     np.testing.assert_allclose(today, later, atol=1e-6)
     assert np.abs(yesterday - later).min() > 1e-5
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", NEW_YORK])
+@pytest.mark.parametrize("write_return", [pd.Timestamp, pd.Timestamp.isoformat])
+@pytest.mark.parametrize("write_order", [pd.Timestamp.isoformat, lambda time: time.tz_localize(None)])
+def test_a_return_with_a_zone_is_compared_with_the_instant_of_the_row(zone, write_order, write_return):
+    noons = pd.Series(pd.date_range(START + timedelta(hours=12), periods=40, tz=zone))
+    rows = pd.DataFrame({"id": range(40), "day": noons, "y": [0, 1] * 20})
+
+    def attach(hours):
+        returned = (noons + pd.to_timedelta(hours, "h")).map(write_return)
+        orders = pd.DataFrame({"id": rows.id, "ts": (noons - timedelta(days=9)).map(write_order), "returned": returned})
+        return sparkdl.attach_events(rows, orders, key="id", time="day", event_time="ts")[["events", "y"]]
+
+    model = fit(attach(-1 - np.arange(40) % 5 * 24), "mlp")
+    soon, later, just_before = (model.predict(attach(hours)) for hours in (1, 200, -1))
+    np.testing.assert_allclose(soon, later, atol=1e-6)
+    assert np.abs(just_before - later).min() > 1e-5
 
 
 def test_the_time_of_an_event_is_not_the_field_before_its_age():
@@ -346,7 +368,7 @@ def test_a_date_stays_a_date_in_a_mixed_history(past, unknown):
     assert np.abs(known - empty).min() > 1e-5
 
 
-@pytest.mark.parametrize("write", [pd.Timestamp, pd.Timestamp.isoformat])
+@pytest.mark.parametrize("write", [pd.Timestamp, pd.Timestamp.isoformat, lambda time: str(time).removesuffix(":00")])
 @pytest.mark.parametrize(
     ("now", "times", "kept"),
     [

@@ -40,7 +40,7 @@ CODE_BITS = 24  # of a hash, which float32 holds exactly
 MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
 TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
-WRITTEN_OFFSET = r":\d\d(?:\.\d+)? ?(?P<hours>[+-]\d\d):?(?P<minutes>\d\d)$"  # of an ISO 8601 time
+WRITTEN_OFFSET = r":\d\d(?:\.\d+)? ?(?P<hours>[+-]\d\d):?(?P<minutes>(?:\d\d)?)$"  # of an ISO 8601 time
 MIN_EVENTS = 20  # fewer may all lack a field by chance
 
 Reader = Callable[[str, pa.Array, Markers, InvalidRowCollector], Array]
@@ -269,7 +269,8 @@ def _read_utc_offsets(times: pa.Array) -> Array:
     """Return the days (M,) by which the local clock of each time is ahead of UTC, or 0 if the time has no zone."""
     if is_text(times.type):
         parts = pc.extract_regex(times.cast(pa.large_string()), WRITTEN_OFFSET)
-        hours, minutes = (np.asarray(pc.struct_field(parts, [i]).cast(pa.float64()).fill_null(0)) for i in (0, 1))
+        digits = (pc.utf8_lpad(pc.struct_field(parts, [i]), 1, "0") for i in (0, 1))
+        hours, minutes = (np.asarray(each.cast(pa.float64()).fill_null(0)) for each in digits)
         return np.asarray((hours + np.copysign(minutes / 60, hours)) / 24)
     if not getattr(times.type, "tz", None):
         return np.zeros(len(times))
