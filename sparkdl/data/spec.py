@@ -172,7 +172,8 @@ class DataSpec:
         unlabelled: Label value that marks rows, pixels of a mask or steps of a sequence to ignore.
         min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows get no
             embedding. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10. In any
-            column, a model stores no category or target statistic of fewer than 3 rows, unless you set this to 1 or 2.
+            column, a model stores no category, number or target statistic of fewer than 3 rows, unless you set this to
+            1 or 2.
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
@@ -616,7 +617,7 @@ class DataSpec:
 
     @property
     def min_stored_rows(self) -> int:
-        """The minimum number of training rows of a category or target statistic that a model stores.
+        """The minimum number of training rows of a category, number or target statistic that a model stores.
 
         An explicit `min_category_count` can lower it.
         """

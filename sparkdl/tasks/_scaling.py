@@ -10,6 +10,7 @@ import numpy as np
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
+from sparkdl.data.stats.quantiles import hide_rare_numbers
 from sparkdl.nn import MAE, AsinhScaled, Loss, MemberMean, Quantile
 from sparkdl.nn.losses.standardized import adapt_to_target_scale, unwrap_loss
 
@@ -32,7 +33,7 @@ def scale_targets(loss: Loss, data: DataInfo) -> tuple[Loss, DataInfo]:
     sample = data._target_sample  # None if the mean and the standard deviation are given
     if sample is not None and spec.target_center is None and spec.reading.transforms_targets:
         std = np.array(data.target_scale[1])
-        center, width = np.array([_find_densest_interval(column) for column in sample.T]).T
+        center, width = np.array([_find_densest_interval(column, spec.min_stored_rows) for column in sample.T]).T
         if not isinstance(unwrap_loss(loss), MAE | Quantile):  # only quantiles survive a monotonic transform
             _warn_of_extreme_targets(loss, spec.label_name, sample, std)
         elif (std > MAX_SPREAD * width).any():
@@ -48,11 +49,13 @@ def scale_targets(loss: Loss, data: DataInfo) -> tuple[Loss, DataInfo]:
     return replace(transform, loss=adapt_to_target_scale(loss, *scale)), replace(data, spec=spec, target_scale=scale)
 
 
-def _find_densest_interval(values: Array) -> tuple[float, float]:
+def _find_densest_interval(values: Array, min_rows: int) -> tuple[float, float]:
     """Return the center and the width of the shortest interval with DENSE_SHARE of the distinct values.
 
     A frequent value, such as 0, thus cannot shrink the interval to a point. With too few values, the width is infinite.
+    Neither end is the value of fewer than `min_rows` rows.
     """
+    values = np.nan_to_num(hide_rare_numbers(values, min_rows))
     distinct = np.unique(values)
     gaps = max(MIN_DENSE_VALUES, round(DENSE_SHARE * len(distinct))) - 1
     if len(distinct) <= gaps:

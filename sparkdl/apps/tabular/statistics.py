@@ -23,6 +23,7 @@ from sparkdl.apps.tabular._statistic_groups import (
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import Category, DataInfo, Time
 from sparkdl.data.stats.cell_sums import FOLD_BITS, CellSums, find_runs
+from sparkdl.data.stats.quantiles import hide_rare_numbers
 from sparkdl.data.tabular.encoder import TableEncoder, measure_vocabularies
 from sparkdl.data.tabular.target_statistics import Targets, TargetStatistics
 from sparkdl.data.tabular.time_keys import TimeKey, list_time_keys
@@ -209,9 +210,10 @@ def _choose_targets(info: DataInfo, y: Array, w: Array) -> Targets:
     """Choose the encoding of the labels from a sample."""
     unit = float(np.median(w)) or 1.0
     if info.class_counts is None:
-        low, high = np.quantile(y, [CLIPPED_SHARE, 1 - CLIPPED_SHARE]).tolist()
+        stored = np.nan_to_num(hide_rare_numbers(y.ravel(), info.spec.min_stored_rows))
+        low, high = np.quantile(stored, [CLIPPED_SHARE, 1 - CLIPPED_SHARE]).tolist()
         if low == high:  # the rare other values are all that there is to learn
-            low, high = float(y.min()), float(y.max())
+            low, high = float(stored.min()), float(stored.max())
         return Targets((), (low, high), (float(y.clip(low, high).std()) or 1.0,), unit)
     shares = np.array(info.class_counts) / sum(info.class_counts)
     classes = np.argsort(-shares, kind="stable")[: 1 if len(shares) == 2 else MAX_CLASSES]

@@ -84,6 +84,34 @@ class RowSample:
         return new
 
 
+def hide_rare_numbers(x: Array, min_rows: int) -> Array:
+    """Return x (N,) without the values of fewer than `min_rows` rows, so that its range and quantiles reveal no row.
+
+    Adjacent rare values are replaced by their mean, in groups of about `min_rows` (microaggregation). A group with too
+    few rows takes the nearest remaining value. The order of the values is preserved, and so is NaN. If x has fewer than
+    `min_rows` numbers, the result is all NaN.
+    """
+    is_present = ~np.isnan(x)
+    hidden = np.full(len(x), np.nan)
+    if is_present.sum() < min_rows:
+        return hidden
+    values, which, counts = np.unique(x[is_present], return_inverse=True, return_counts=True)
+    is_rare = counts < min_rows
+    # A run is one frequent value, or adjacent rare ones. It is cut from its end, so that upper tails lose least.
+    run = np.cumsum(~(is_rare & np.roll(is_rare, 1)))
+    sizes = np.bincount(run)
+    remaining = np.cumsum(sizes)[run] - np.arange(len(run))
+    before = sizes[run] - remaining
+    group = np.cumsum((before == 0) | ((before >= min_rows) & (remaining % min_rows == 0))) - 1
+    rows = np.bincount(group, counts)
+    means = np.bincount(group, values * (counts / rows[group]))
+    is_small = rows < min_rows
+    kept = means[~is_small]
+    means[is_small] = kept[np.searchsorted(kept[:-1] / 2 + kept[1:] / 2, means[is_small])]
+    hidden[is_present] = means[group][which]
+    return hidden
+
+
 def resample_by_weight(w: Array) -> Array:
     """Return N indices, in which each occurs in proportion to its weight w (N,), rounded up or down."""
     totals = np.cumsum(w)

@@ -11,6 +11,7 @@ import pyarrow as pa
 from sparkdl._base.inputs import Input, join_histories, split_histories
 from sparkdl._base.typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, mix64
+from sparkdl.data.stats.quantiles import hide_rare_numbers
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, State, TableColumn
 from sparkdl.data.tabular.vocabulary import Vocabulary
 
@@ -52,6 +53,7 @@ class Scaling(NamedTuple):
         """Fit a scaling to a sample (M,): choose the center and width whose outputs correlate best with the ranks."""
         x = np.sort(sample[~np.isnan(sample)])
         has_gaps = len(x) < len(sample)
+        x = hide_rare_numbers(x, min_count)
         if len(x) < min_count or x[0] == x[-1]:
             return cls(has_gaps=has_gaps)
         x = x[np.linspace(0, len(x) - 1, min(len(x), SCALING_EVENTS)).round().astype(int)]

@@ -51,7 +51,8 @@ class Fit(NamedTuple):
 
 def describe(make_rows, net, features, label, *programs, spec=(), first=None, **options):
     """Describe a fit with a `DataSpec`. It has three epochs, unless the options set `epochs` to None."""
-    spec = {"features": features, "label": label, **dict(spec)}
+    # The release stores rare values. Without this count, nearly every fit would differ and hide other changes.
+    spec = {"features": features, "label": label, "min_category_count": 1, **dict(spec)}
     return Fit(make_rows, {"net": net, "spec": spec, "epochs": 3} | options, programs, first)
 
 

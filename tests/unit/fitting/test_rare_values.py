@@ -1,8 +1,9 @@
-"""A stored model reveals no row: no rare category, no label sum of a few rows, and no example in its folder."""
+"""A stored model reveals no row: no rare value, no label sum of a few rows, and no example in its folder."""
 
 from __future__ import annotations
 
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -13,9 +14,11 @@ import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.apps.forecasting.task import Forecasting
 from sparkdl.config import from_dict, to_dict
-from sparkdl.data import Categories, Category, Words
+from sparkdl.data import Categories, Category, Number, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import METADATA_KEY
+from sparkdl.data.stats.quantiles import hide_rare_numbers
+from sparkdl.data.tabular.event_encoder import Scaling
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.ml import NeuralNetworkRegressor
 from sparkdl.tracking.mlflow_model import package_model
@@ -81,6 +84,58 @@ def test_a_dumped_configuration_keeps_the_minimum(kind, expected):
     config = from_dict({"data": {"train": "rows.csv", "features": ["shop"], "label": "y", "columns": {"shop": kind}}})
     columns = from_dict(json.loads(json.dumps(to_dict(config)))).data.spec.columns
     assert list_rare_values(fit(make_rows(shop=SHOPS), spec={"columns": columns})) & {"once"} == expected
+
+
+@pytest.mark.parametrize(
+    ("x", "expected"),
+    [
+        ([9, 1, 2, 6, np.nan, 30, 12], [17, 3, 3, 3, np.nan, 17, 17]),
+        ([1, 2, 3, 6, 10, 20, 60], [3, 3, 3, 3, 30, 30, 30]),
+        ([0, 0, 0, 5, 5, 5, 4, 90, 90], [0, 0, 0, 5, 5, 5, 5, 5, 5]),
+        ([0, 0, 0, 4, 4, 10], [0, 0, 0, 6, 6, 6]),
+        ([7, 7, np.nan], [np.nan] * 3),
+    ],
+)
+def test_rare_numbers_become_means_of_at_least_three_rows(x, expected):
+    x = np.array(x, float)
+    np.testing.assert_allclose(hide_rare_numbers(x, 3), expected)
+    np.testing.assert_array_equal(hide_rare_numbers(x, 1), x)
+
+
+def find_stored_numbers(model, folder, numbers):
+    model.save(folder)
+    text = "".join(path.read_text() for path in folder.glob("*.json"))
+    stored = np.array(re.findall(r"\d+\.?\d*(?:e[+-]\d+)?", text), float)
+    return [number for number in numbers if np.isclose(stored, number, rtol=1e-12, atol=0).any()]
+
+
+@pytest.mark.parametrize("kind", [Number(scale=scale) for scale in ("standard", "quantile", "bins", "asinh")])
+@pytest.mark.parametrize("weight", [None, "w"])
+def test_a_model_has_no_number_of_one_row_unless_the_user_allows_it(kind, weight, tmp_path):
+    salary = np.random.default_rng(0).lognormal(11, 1, 101)
+    rows = make_rows(salary=salary, w=1.0 + np.arange(101) % 7)
+    spec = {"columns": {"salary": kind}, "weight": weight}
+    assert find_stored_numbers(fit(rows, spec=spec), tmp_path / "default", salary) == []
+    allowed = fit(rows, spec=spec | {"min_category_count": 1})
+    assert salary.max() in find_stored_numbers(allowed, tmp_path / "allowed", salary)
+
+
+def test_a_model_has_no_time_or_label_of_one_row(tmp_path):
+    rng = np.random.default_rng(0)
+    born = rng.integers(10**14, 10**15, 301)
+    y = rng.lognormal(11, 5, 301)
+    rows = pa.table({"born": pa.array(born, pa.timestamp("us")), "shop": rng.choice(SHOPS, 301), "y": y})
+    model = fit(rows, loss="mae")
+    assert model.data.spec.target_center is not None
+    assert model.data.preprocess.features[0].knots
+    assert find_stored_numbers(model, tmp_path / "model", [*born, *y]) == []
+    (center,), (width,) = model.data.spec.target_center, model.data.spec.target_width
+    assert not np.isclose(y, center + width / 2, rtol=1e-9).any()
+
+
+def test_the_scaling_of_events_does_not_tell_the_largest_value():
+    amounts = np.arange(1.0, 28)
+    assert Scaling.fit(np.append(amounts, [100, 200, 900]), 3) == Scaling.fit(np.append(amounts, [300, 400, 500]), 3)
 
 
 def test_a_value_that_one_list_repeats_has_one_row():

@@ -23,7 +23,7 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import measure_lists, trim_and_mask_missing
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges, weigh_values
+from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges, hide_rare_numbers, weigh_values
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
@@ -145,10 +145,11 @@ class Number(Kind):
         if 0 < np.count_nonzero(~np.isnan(stats.sample)) < stats.min_stored_rows:
             # Any statistic would reveal these rows. Their order of magnitude keeps the inputs small.
             size = 10 ** np.ceil(np.log10(np.maximum(np.abs(stats.mean) + stats.std, 1)))
-            stats = stats._replace(mean=np.zeros(1), std=size, sample=np.full_like(stats.sample, np.nan))
+            stats = stats._replace(mean=np.zeros(1), std=size)
+        x = hide_rare_numbers(stats.sample, stats.min_stored_rows)
         if self.scale == "asinh":
-            return AsinhFeatureEncoder.fit(column, float(stats.std[0]), weigh_values(stats.sample, stats.weights))
-        return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], stats.sample, w=stats.weights)
+            return AsinhFeatureEncoder.fit(column, float(stats.std[0]), weigh_values(x, stats.weights))
+        return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], x, w=stats.weights)
 
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         if self.scale == "asinh":
@@ -180,8 +181,8 @@ class NumberFeatureEncoder(Feature):
         mean: Training mean.
         std: Training standard deviation, or 1 for a constant column.
         fill: Replacement for missing values.
-        low: Smallest sampled training value.
-        high: Largest sampled training value.
+        low: Smallest sampled training value, after `hide_rare_numbers`.
+        high: Largest such value.
         knots: Bin edges.
         ranks: Standardized rank of each bin edge, for quantile scaling.
     """
@@ -290,7 +291,8 @@ class AsinhFeatureEncoder(Feature):
     """Encodes a number as [(asinh((x - center) / width) - mean) / std, 1], or as [0, 0] if it is missing.
 
     Outliers hardly affect the scale, and unlike ranks or clipped values, extreme values keep their order. `low` and
-    `high` are the extremes of the sampled training values, and `is_empty` tells that there were none.
+    `high` are the extremes of the sampled training values after `hide_rare_numbers`, and `is_empty` tells that there
+    were none.
     """
 
     center: float

@@ -27,7 +27,7 @@ from sparkdl.data.io.periods import find_period_starts
 from sparkdl.data.io.values import ISO, SERIAL, TIME_FORMATS, is_time_format
 from sparkdl.data.io.zones import _attach_zone, normalize_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.stats.quantiles import compute_bin_edges
+from sparkdl.data.stats.quantiles import compute_bin_edges, hide_rare_numbers
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.errors import DataError, InvalidValueError
@@ -152,7 +152,7 @@ class Time(Kind):
         return np.asarray(stored == NO_TIME)
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
-        return TimeFeatureEncoder.fit(column, stats.sample, stats.has_fixed_encodings)
+        return TimeFeatureEncoder.fit(column, stats.sample, stats.has_fixed_encodings, stats.min_stored_rows)
 
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         knots = tuple(map(float, state.get("knots", ())))
@@ -182,19 +182,25 @@ class TimeFeatureEncoder(Feature):
     end: float = field(default=0.0, kw_only=True)
 
     @classmethod
-    def fit(cls, column: TableColumn, times: Array, has_fixed_encodings: bool = False) -> TimeFeatureEncoder:
+    def fit(
+        cls, column: TableColumn, times: Array, has_fixed_encodings: bool = False, min_rows: int = 1
+    ) -> TimeFeatureEncoder:
         """Fit a time column's encoder to a sample (N,) of training timestamps.
 
         The sample's quantiles define an optional trend feature: a time's rank within the training period. If
-        `has_fixed_encodings` is true, the trend feature is off by default.
+        `has_fixed_encodings` is true, the trend feature is off by default. No quantile is the time of fewer than
+        `min_rows` rows.
         """
         kind = cast(Time, column.kind)
         trend = kind.parts in DEFAULT_PARTS and not has_fixed_encodings if kind.trend is None else kind.trend
-        varies = len(times) > 0 and times.min() < times.max()
-        knots = compute_bin_edges(times, base.COARSE_BINS).tolist() if trend and varies else ()
         real = times[times < PLACEHOLDERS]
+        varies = len(real) >= min_rows and times.min() < times.max()
+        is_daily = _are_midnights(times)
+        unit = DAY if is_daily else 1
+        stored = np.append(np.rint(hide_rare_numbers(real, min_rows) / unit) * unit, times[times >= PLACEHOLDERS])
+        knots = compute_bin_edges(stored, base.COARSE_BINS).tolist() if trend and varies else ()
         end = float(real.max()) if len(real) else 0.0
-        return cls(column, knots=tuple(knots), is_daily=_are_midnights(times), end=end)
+        return cls(column, knots=tuple(knots), is_daily=is_daily, end=end)
 
     @property
     def observed_column(self) -> TableColumn:
