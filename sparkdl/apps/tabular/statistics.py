@@ -208,9 +208,10 @@ def _estimate_total_weight(totals: CellSums) -> float:
 
 def _choose_targets(info: DataInfo, y: Array, w: Array) -> Targets:
     """Choose the encoding of the labels from a sample."""
-    unit = float(np.median(w)) or 1.0
+    least = info.spec.min_stored_rows
+    unit = float(np.nan_to_num(np.median(hide_rare_numbers(w, least)))) or 1.0
     if info.class_counts is None:
-        stored = np.nan_to_num(hide_rare_numbers(y.ravel(), info.spec.min_stored_rows))
+        stored = np.nan_to_num(hide_rare_numbers(y.ravel(), least))
         low, high = np.quantile(stored, [CLIPPED_SHARE, 1 - CLIPPED_SHARE]).tolist()
         if low == high:  # the rare other values are all that there is to learn
             low, high = float(stored.min()), float(stored.max())

@@ -87,29 +87,42 @@ class RowSample:
 def hide_rare_numbers(x: Array, min_rows: int) -> Array:
     """Return x (N,) without the values of fewer than `min_rows` rows, so that its range and quantiles reveal no row.
 
-    Adjacent rare values are replaced by their mean, in groups of about `min_rows` (microaggregation). A group with too
-    few rows takes the nearest remaining value. The order of the values is preserved, and so is NaN. If x has fewer than
-    `min_rows` numbers, the result is all NaN.
+    Adjacent rare values are replaced by the means of groups of `min_rows` rows (microaggregation). A smaller group
+    takes the nearest remaining value. If only one remains, the group keeps the order of magnitude of its distance, so
+    that a rare flag stays visible. The order of the values is preserved, and so is NaN. If x has fewer than `min_rows`
+    numbers, the result is all NaN.
     """
     is_present = ~np.isnan(x)
     hidden = np.full(len(x), np.nan)
     if is_present.sum() < min_rows:
         return hidden
-    values, which, counts = np.unique(x[is_present], return_inverse=True, return_counts=True)
+    values, which, counts = np.unique(x[is_present].astype(np.float64), return_inverse=True, return_counts=True)
     is_rare = counts < min_rows
-    # A run is one frequent value, or adjacent rare ones. It is cut from its end, so that upper tails lose least.
-    run = np.cumsum(~(is_rare & np.roll(is_rare, 1)))
-    sizes = np.bincount(run)
-    remaining = np.cumsum(sizes)[run] - np.arange(len(run))
-    before = sizes[run] - remaining
-    group = np.cumsum((before == 0) | ((before >= min_rows) & (remaining % min_rows == 0))) - 1
-    rows = np.bincount(group, counts)
-    means = np.bincount(group, values * (counts / rows[group]))
+    repeats = counts[is_rare]
+    group = _cut_runs(np.cumsum(~is_rare)[is_rare].repeat(repeats), min_rows)
+    rows = np.bincount(group)
+    means = np.bincount(group, values[is_rare].repeat(repeats) / rows[group])
     is_small = rows < min_rows
-    kept = means[~is_small]
-    means[is_small] = kept[np.searchsorted(kept[:-1] / 2 + kept[1:] / 2, means[is_small])]
-    hidden[is_present] = means[group][which]
+    kept = np.union1d(values[~is_rare], means[~is_small])
+    if len(kept) > 1:
+        means[is_small] = kept[np.searchsorted(kept[:-1] / 2 + kept[1:] / 2, means[is_small])]
+    else:
+        distances = means[is_small] - kept
+        means[is_small] = kept + np.sign(distances) * 10 ** np.ceil(np.log10(np.abs(distances))).clip(max=308)
+    values[is_rare] = means[group[repeats.cumsum() - repeats]]
+    hidden[is_present] = values[which]
     return hidden
+
+
+def _cut_runs(run: Array, size: int) -> Array:
+    """Cut each run of equal, ascending indices (N,) into groups of `size`, and return the index of each one's group.
+
+    The first group of a run takes the remainder, so that upper tails lose least.
+    """
+    lengths = np.bincount(run)
+    remaining = lengths.cumsum()[run] - np.arange(len(run))
+    before = lengths[run] - remaining
+    return np.asarray(np.cumsum((before == 0) | ((before >= size) & (remaining % size == 0))) - 1)
 
 
 def resample_by_weight(w: Array) -> Array:

@@ -18,7 +18,7 @@ from sparkdl.data.tabular.vocabulary import Vocabulary
 MAX_VALUES = 1000  # of a field that get an embedding
 MIN_COUNT = 20  # sampled events of such a value
 SCALING_EVENTS = 2000
-MARGIN = 1.0  # in standard deviations, by which a number may exceed the training range
+MARGIN = 1.0  # in standard deviations, by which a number may exceed the training range, before rounding
 MAX_DISTANCE = 1000.0  # in typical distances
 
 
@@ -62,7 +62,8 @@ class Scaling(NamedTuple):
         for center in (np.median(x), x[0], np.clip(0, x[0], x[-1])):
             for width in np.quantile(np.abs(x[x != center] - center), (0.02, 0.2, 0.5, 0.9)):
                 y = np.arcsinh((x - center) / width)
-                low, high = (y[[0, -1]] - y.mean()) / y.std() + (-MARGIN, MARGIN)
+                # The bounds are rounded, because one row's events may repeat an extreme value.
+                low, high = ((y[[0, -1]] - y.mean()) / y.std() + (-MARGIN, MARGIN)).round()
                 fitted = map(float, (center, width, y.mean(), y.std(), low, high))
                 candidates.append((np.corrcoef(y, ranks)[0, 1].round(3), cls(*fitted, has_gaps)))  # type: ignore
         return max(candidates)[1]

@@ -187,7 +187,8 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
     fit(data, features=["c", "kind"], min_category_count=1).save(tmp_path / "m")
     assert ["'on request'" in message for message in caplog.messages] == [True]
     model = sparkdl.load(tmp_path / "m")
-    (number, *_), (plain, _) = (each.data.preprocess.features for each in (model, fit(numbers, features=["c", "kind"])))
+    reference = fit(numbers, features=["c", "kind"], min_category_count=1)
+    (number, *_), (plain, _) = (each.data.preprocess.features for each in (model, reference))
     assert number.export_fitted_state() == plain.export_fitted_state()
     assert fit(data, features=["c", "kind"], weights=tmp_path / "m").data.checksum == model.data.checksum
     expected = model.predict(numbers)

@@ -18,7 +18,7 @@ from sparkdl.data import Categories, Category, Number, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import METADATA_KEY
 from sparkdl.data.stats.quantiles import hide_rare_numbers
-from sparkdl.data.tabular.event_encoder import Scaling
+from sparkdl.data.tabular.event_encoder import MARGIN, Scaling
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.ml import NeuralNetworkRegressor
 from sparkdl.tracking.mlflow_model import package_model
@@ -93,6 +93,9 @@ def test_a_dumped_configuration_keeps_the_minimum(kind, expected):
         ([1, 2, 3, 6, 10, 20, 60], [3, 3, 3, 3, 30, 30, 30]),
         ([0, 0, 0, 5, 5, 5, 4, 90, 90], [0, 0, 0, 5, 5, 5, 5, 5, 5]),
         ([0, 0, 0, 4, 4, 10], [0, 0, 0, 6, 6, 6]),
+        ([1, 1, 4, 4, 7, 7], [2, 2, 2, 2, 6, 6]),
+        ([0, 0, 0, 1], [0, 0, 0, 1]),
+        ([5, 5, 5, -40, 90_000], [5, 5, 5, -95, 100_005]),
         ([7, 7, np.nan], [np.nan] * 3),
     ],
 )
@@ -136,6 +139,32 @@ def test_a_model_has_no_time_or_label_of_one_row(tmp_path):
 def test_the_scaling_of_events_does_not_tell_the_largest_value():
     amounts = np.arange(1.0, 28)
     assert Scaling.fit(np.append(amounts, [100, 200, 900]), 3) == Scaling.fit(np.append(amounts, [300, 400, 500]), 3)
+
+
+def test_the_scaling_of_events_does_not_tell_a_value_that_one_row_repeats():
+    scaling = Scaling.fit(np.append(np.arange(1.0, 200), [98765.5] * 6), 3)
+    largest = scaling.center + scaling.width * np.sinh((scaling.high - MARGIN) * scaling.std + scaling.mean)
+    assert abs(largest - 98765.5) > 100
+
+
+def test_target_statistics_have_no_weight_or_label_of_one_row(tmp_path):
+    rng = np.random.default_rng(0)
+    shop = rng.integers(60, size=601)
+    w, y = rng.lognormal(3, 1, 601), shop % 7 + rng.random(601)
+    rows = pa.table({"shop": [f"s{i}" for i in shop], "w": w, "y": y})
+    model = fit(rows, "tabular", spec={"weight": "w", "target_statistics": True})
+    assert get_statistics(model.data) is not None
+    assert find_stored_numbers(model, tmp_path / "model", [*w, *y]) == []
+
+
+def test_a_flag_of_one_row_is_more_anomalous_than_a_flag_of_ten():
+    def score(ones):
+        rows = pd.DataFrame(np.random.default_rng(0).normal(size=(500, 2)), columns=["a", "b"])
+        rows["flag"] = 1.0 * (rows.index < ones)
+        model = sparkdl.fit(rows, "anomaly", {"features": [*rows], "valid_fraction": 0.0}, epochs=3, workers=1)
+        return np.median(model.predict(rows[-50:].assign(flag=1.0)))
+
+    assert score(1) > score(10)
 
 
 def test_a_value_that_one_list_repeats_has_one_row():
