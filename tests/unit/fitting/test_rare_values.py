@@ -148,10 +148,9 @@ def test_the_scaling_of_events_does_not_tell_a_value_that_one_row_repeats():
 
 
 def test_target_statistics_have_no_weight_or_label_of_one_row(tmp_path):
-    rng = np.random.default_rng(0)
-    shop = rng.integers(60, size=601)
-    w, y = rng.lognormal(3, 1, 601), shop % 7 + rng.random(601)
-    rows = pa.table({"shop": [f"s{i}" for i in shop], "w": w, "y": y})
+    w = np.random.default_rng(0).lognormal(3, 0.3, 601)
+    rows = draw_visits(0, 601).append_column("w", pa.array(w))
+    y = rows["y"].to_numpy()
     model = fit(rows, "tabular", spec={"weight": "w", "target_statistics": True})
     assert get_statistics(model.data) is not None
     assert find_stored_numbers(model, tmp_path / "model", [*w, *y]) == []

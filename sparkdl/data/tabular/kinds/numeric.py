@@ -146,10 +146,12 @@ class Number(Kind):
             # Any statistic would reveal these rows. Their order of magnitude keeps the inputs small.
             size = 10 ** np.ceil(np.log10(np.maximum(np.abs(stats.mean) + stats.std, 1)))
             stats = stats._replace(mean=np.zeros(1), std=size)
-        x = hide_rare_numbers(stats.sample, stats.min_stored_rows)
         if self.scale == "asinh":
+            x = hide_rare_numbers(stats.sample, stats.min_stored_rows)
             return AsinhFeatureEncoder.fit(column, float(stats.std[0]), weigh_values(x, stats.weights))
-        return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], x, w=stats.weights)
+        return NumberFeatureEncoder.fit(
+            column, stats.mean[0], stats.std[0], stats.sample, w=stats.weights, min_rows=stats.min_stored_rows
+        )
 
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         if self.scale == "asinh":
@@ -197,9 +199,11 @@ class NumberFeatureEncoder(Feature):
 
     @classmethod
     def fit(
-        cls, column: TableColumn, mean: float, std: float, x: Array, *, w: Array | None = None
+        cls, column: TableColumn, mean: float, std: float, x: Array, *, w: Array | None = None, min_rows: int = 1
     ) -> NumberFeatureEncoder:
         kind = cast(Number, column.kind)
+        original = x[~np.isnan(x)]
+        x = hide_rare_numbers(x, min_rows)
         distinct = np.unique(x[~np.isnan(x)])
         x = weigh_values(x, w)
         fill = {"median": float(np.median(x)) if len(x) else 0.0, "mean": mean, "zero": 0.0}[kind.missing]
@@ -208,6 +212,9 @@ class NumberFeatureEncoder(Feature):
             bins = min(bins, base.COARSE_BINS)
         ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
         knots = compute_bin_edges(distinct if len(distinct) <= bins + 1 else x, bins)
+        if kind.adaptive and len(distinct) <= bins < len(np.unique(original)):
+            # The number of bins shapes the weights, which should fit a larger table with the same columns too.
+            knots = np.unique(np.interp(np.linspace(0, len(knots) - 1, bins + 1), np.arange(len(knots)), knots))
         ranks = compute_bin_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
         return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
 
