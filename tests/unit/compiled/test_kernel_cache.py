@@ -146,6 +146,7 @@ def test_compiler_failure_names_the_kernel_and_the_fix() -> None:
 def test_key_depends_on_cpu_and_compiler_but_not_os_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: object, name: str, value: object, hit: bool
 ) -> None:
+    monkeypatch.setattr(cache, "_hash_portable_target", lambda: None)  # all CPUs of a level share portable code
     write_entry(tmp_path)
     monkeypatch.setattr(owner, name, value)
     clear_memoized()
