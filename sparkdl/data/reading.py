@@ -49,6 +49,8 @@ class ReadingOptions(NamedTuple):
         crops_arrays: Whether `data.crop_fraction` also applies to arrays and ONNX inputs.
         skips_unused_parameters: Whether momentum and weight decay skip the branches of a PyTorch module that a step
             does not take.
+        hides_rare_values: Whether encoders omit the values of very few rows. Only a search's journal stores it, because
+            the weights in a journal need the encoders of their trials, which are fitted again.
     """
 
     adapts_encodings: bool = True
@@ -83,3 +85,4 @@ class ReadingOptions(NamedTuple):
     cleans_tables: bool = True
     crops_arrays: bool = True
     skips_unused_parameters: bool = True
+    hides_rare_values: bool = True

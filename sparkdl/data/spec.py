@@ -621,6 +621,8 @@ class DataSpec:
 
         An explicit `min_category_count` can lower it.
         """
+        if not self.reading.hides_rare_values:
+            return 1
         count = self.min_category_count
         return MIN_STORED_ROWS if is_omitted(count) else min(count, MIN_STORED_ROWS)
 
@@ -721,8 +723,9 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     unset += {"statistics_budget_mb"}.intersection(omitted)
     for name in unset:
         del table[name]
-    lowered = {"stores_rare_values": True} if spec.min_stored_rows < MIN_STORED_ROWS else {}
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
+    is_lowered = reading.pop("hides_rare_values") and spec.min_stored_rows < MIN_STORED_ROWS
+    lowered = {"stores_rare_values": True} if is_lowered else {}
     return {"spec": table, "omitted": omitted, "reading": reading, **lowered}
 
 

@@ -334,7 +334,8 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
     if "run" not in settings:
-        settings["data.reading"] = _list_stored_reading(settings.pop("data.defaults_version", 1))
+        reading = _list_stored_reading(settings.pop("data.defaults_version", 1))
+        settings["data.reading"] = reading | {"hides_rare_values": False}
     return _upgrade_settings(settings)
 
 

@@ -102,3 +102,26 @@ def test_train_keeps_the_features_of_the_checkpoint(tmp_path, release, value):
     rewrite_settings(tmp_path / "steps", release)
     assert train(2) == train(3) == ("x",)
     assert train(1, "--set=checkpoint.resume=never") == ("x", "wait")
+
+
+def test_only_the_resumed_search_keeps_the_rare_categories_of_its_weights(tmp_path, monkeypatch):
+    x = np.random.default_rng(0).normal(size=200)
+    rows = pd.DataFrame({"x": x, "shop": ["main"] * 160 + [f"shop {i // 2}" for i in range(40)], "y": 2 * x})
+    spec = sparkdl.DataSpec(["x", "shop"], "y", task="regression", valid_fraction=0.25)
+
+    def resume():
+        options = {"sampler": "grid", "training": {"epochs": 1}, "folder": tmp_path / "search"}
+        return tuning.search(rows, "tabular", spec, {"optimizer.lr": [0.01]}, **options).model
+
+    with monkeypatch.context() as patch:
+        patch.setattr("sparkdl.data.spec.MIN_STORED_ROWS", 1)
+        expected = resume().predict(rows)
+    path = tmp_path / "search" / "search.json"
+    stored = json.loads(path.read_text())
+    del stored["crc32"], stored["about"]["run"], stored["about"]["data.reading"]
+    stored["about"] |= {"data.defaults_version": 10, "data.revision": 5}
+    path.write_bytes(encode_checksummed_json(stored, allow_nan=True))
+    model = resume()
+    np.testing.assert_allclose(model.predict(rows), expected, atol=1e-5)
+    model.save(tmp_path / "model")
+    assert sparkdl.load(tmp_path / "model").data.spec.min_stored_rows == 3
