@@ -724,7 +724,8 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     for name in unset:
         del table[name]
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
-    is_lowered = reading.pop("hides_rare_values") and spec.min_stored_rows < MIN_STORED_ROWS
+    del reading["hides_rare_values"]
+    is_lowered = not is_omitted(spec.min_category_count) and spec.min_category_count < MIN_STORED_ROWS
     lowered = {"stores_rare_values": True} if is_lowered else {}
     return {"spec": table, "omitted": omitted, "reading": reading, **lowered}
 

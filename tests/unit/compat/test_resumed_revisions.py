@@ -104,10 +104,11 @@ def test_train_keeps_the_features_of_the_checkpoint(tmp_path, release, value):
     assert train(1, "--set=checkpoint.resume=never") == ("x", "wait")
 
 
-def test_only_the_resumed_search_keeps_the_rare_categories_of_its_weights(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("given", "later_rows"), [({}, 3), ({"min_category_count": 1}, 1)])
+def test_only_the_resumed_search_keeps_the_rare_categories_of_its_weights(tmp_path, monkeypatch, given, later_rows):
     x = np.random.default_rng(0).normal(size=200)
     rows = pd.DataFrame({"x": x, "shop": ["main"] * 160 + [f"shop {i // 2}" for i in range(40)], "y": 2 * x})
-    spec = sparkdl.DataSpec(["x", "shop"], "y", task="regression", valid_fraction=0.25)
+    spec = sparkdl.DataSpec(["x", "shop"], "y", task="regression", valid_fraction=0.25, **given)
 
     def resume():
         options = {"sampler": "grid", "training": {"epochs": 1}, "folder": tmp_path / "search"}
@@ -124,4 +125,4 @@ def test_only_the_resumed_search_keeps_the_rare_categories_of_its_weights(tmp_pa
     model = resume()
     np.testing.assert_allclose(model.predict(rows), expected, atol=1e-5)
     model.save(tmp_path / "model")
-    assert sparkdl.load(tmp_path / "model").data.spec.min_stored_rows == 3
+    assert sparkdl.load(tmp_path / "model").data.spec.min_stored_rows == later_rows
