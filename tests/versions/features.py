@@ -171,6 +171,12 @@ def check_onnxruntime() -> None:
 
 
 @check
+def check_gpu() -> None:
+    """The PyTorch engine runs the same code on the CPU, so this check needs no GPU."""
+    assert_learned(fit(device="torch:cpu").predict_labels(ROWS))
+
+
+@check
 def check_connect() -> None:
     from pyspark.sql import SparkSession
 
