@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import Any, Literal, cast
 
 from sparkdl._base.codec.schema import ClassRegistry, Schema
+from sparkdl._base.devices import Device
 from sparkdl._base.fields import (
     COUNT,
     FRACTION,
@@ -114,6 +115,7 @@ class Training:
         recipe: Whether the omitted settings follow the recipe of deep networks: scaled inputs, Muon, a decaying rate,
             augmentation and validation. By default, the zoo's networks follow it from random weights, unless the
             optimizer or the schedule is set. The "tabular" model and fine-tuned encoders have their own recipes.
+        device: "cuda" trains on GPUs with PyTorch, and "cpu" with NumPy. "torch:cpu" runs the code for GPUs on a CPU.
 
     Raises:
         ValueError: If a value is out of range, or bfloat16 is combined with float64.
@@ -145,6 +147,7 @@ class Training:
     int8: bool | None = field(default=None, kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
     recipe: bool | None = field(default=None, kw_only=True)
+    device: Device = field(default="cpu", kw_only=True)
     _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:

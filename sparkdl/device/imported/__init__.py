@@ -1,0 +1,1 @@
+"""Imported modules and losses, whose stored steps replay on the operators of ATen."""

@@ -1,0 +1,1 @@
+"""The built-in losses in PyTorch, without their gradients."""

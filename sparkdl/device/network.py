@@ -1,0 +1,125 @@
+"""A model's forward and backward pass on a device, between flat vectors of parameters and of gradient sums."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from sparkdl._base.inputs import Inputs
+from sparkdl.device.lowering import LossSums, run_layer, run_loss
+from sparkdl.device.passes import Pass, Rows, upload
+from sparkdl.nn._autodiff.passes import ParamTree
+from sparkdl.nn.layer import Ctx
+from sparkdl.nn.model import Model
+from sparkdl.optim.muon import is_weight_name
+
+DeviceObjective = Callable[[Tensor, Tensor, Tensor | None, Pass], LossSums]  # of outputs, targets and sample weights
+
+
+@dataclass
+class DeviceNetwork:
+    """A model on a device.
+
+    Attributes:
+        model: The network and its loss.
+        device: Where it runs.
+        dtype: The type of the parameters.
+        is_bfloat16: Whether products round their operands to bfloat16. Sums and parameters keep `dtype`.
+        constants: The frozen parameters, which are uploaded on first use.
+    """
+
+    model: Model
+    device: torch.device
+    dtype: torch.dtype = torch.float32
+    is_bfloat16: bool = False
+    constants: dict[str, Tensor] = field(default_factory=dict)
+
+    def start_pass(self, ctx: Ctx, **options: Any) -> Pass:
+        """Create the state of a pass."""
+        return Pass(self.device, self.dtype, ctx, **options)
+
+    def bind(self, params: Tensor, *, requires_grad: bool = False) -> tuple[ParamTree, list[Tensor]]:
+        """Return the parameters by layer, and those of the flat vector in its order.
+
+        In bfloat16, the matrices of products are views of one rounded copy, which saves a kernel for each.
+        """
+        layout = self.model.layout
+        sizes = [segment.stop - segment.start for segment in layout.segments]
+        exact = params.detach().split(sizes)
+        rounded = params.detach().bfloat16().split(sizes) if self.is_bfloat16 else exact
+        tree = ParamTree()
+        leaves = []
+        for segment, *choices in zip(layout.segments, exact, rounded, strict=True):
+            leaf = choices[self._is_rounded(segment.name)].view(segment.shape).detach()
+            leaves.append(leaf.requires_grad_(requires_grad and segment.trainable))
+            parent = tree.set_by_path(segment.name, leaf)
+            if not segment.trainable:
+                parent.buffers |= {segment.name.rpartition("/")[2]}
+        for name in layout.constants:
+            tree.set_by_path(name, self._get_constant(name)).constants |= {name.rpartition("/")[2]}
+        return tree, leaves
+
+    def forward(self, p: ParamTree, x: Rows, c: Pass) -> Tensor:
+        """Return the raw outputs. Floats have the parameters' type."""
+        if isinstance(x, Tensor) and not isinstance(self.model.in_shape, Inputs):
+            x = x.to(self.dtype)
+        with self._use_precision():
+            z = run_layer(self.model.net, p, x, c)
+        is_exact = getattr(self.model.net, "output_dtype", "") or not z.is_floating_point()
+        return z if is_exact and z.dtype != torch.bfloat16 else z.to(self.dtype)
+
+    def compute_gradient(
+        self, params: Tensor, x: Rows, y: Tensor, w: Tensor | None, c: Pass, objective: DeviceObjective | None = None
+    ) -> tuple[Tensor, LossSums, Tensor]:
+        """Return the gradient and buffer sums (layout.size,), the sums of the loss, and the raw outputs."""
+        p, leaves = self.bind(params, requires_grad=True)
+        with torch.enable_grad():
+            z = self.forward(p, x, c)
+            loss, weight = run_loss(self.model.loss, z, y, w, c) if objective is None else objective(z, y, w, c)
+        return self.backward(loss, None, leaves, len(x), c), (loss.detach(), weight.detach()), z.detach()
+
+    def backward(self, z: Tensor, dz: Tensor | None, leaves: list[Tensor], rows: int, c: Pass) -> Tensor:
+        """Backpropagate dz, and return the gradient sums followed by `rows` times the buffers' next values."""
+        trained = [leaf for leaf in leaves if leaf.requires_grad]
+        wanted = trained if c.anchor is None else [*trained, c.anchor]
+        if z.requires_grad:
+            # On this thread, because a layer on the host may depend on the thread's kernels and connections.
+            with torch.autograd.set_multithreading_enabled(False):
+                gradients = list(torch.autograd.grad(z, wanted, dz, materialize_grads=True))[: len(trained)]
+        else:
+            gradients = [torch.zeros_like(leaf) for leaf in trained]
+        gradients += [c.buffers.get(id(leaf), leaf).to(self.dtype) * rows for leaf in leaves[len(trained) :]]
+        return _concatenate(gradients, self.dtype, self.device)
+
+    def _is_rounded(self, name: str) -> bool:
+        return self.is_bfloat16 and is_weight_name(name) and not self.model.net.is_imported
+
+    def _get_constant(self, name: str) -> Tensor:
+        if name not in self.constants:
+            value = upload(np.asarray(self.model.layout.constants[name]), self.device)
+            self.constants[name] = value.to(torch.bfloat16 if self._is_rounded(name) else self.dtype)
+        return self.constants[name]
+
+    @contextmanager
+    def _use_precision(self) -> Iterator[None]:
+        if not self.is_bfloat16:
+            yield
+            return
+        with torch.autocast(self.device.type, torch.bfloat16, cache_enabled=False):  # a graph would freeze the cache
+            yield
+
+
+def _concatenate(parts: list[Tensor], dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Join tensors of mixed types into one flat vector, with a few kernels."""
+    flat = torch.empty(sum(part.numel() for part in parts), dtype=dtype, device=device)
+    places = flat.split([part.numel() for part in parts])
+    for kind in {part.dtype for part in parts}:
+        pairs = [(place, part.reshape(-1)) for place, part in zip(places, parts, strict=True) if part.dtype == kind]
+        torch._foreach_copy_(*map(list, zip(*pairs, strict=True)))
+    return flat

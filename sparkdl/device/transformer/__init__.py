@@ -1,0 +1,1 @@
+"""The packed transformer in PyTorch, which serves every family of pretrained models."""
