@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Literal, NamedTuple
 
 from sparkdl.errors import ConfigError
@@ -19,6 +20,14 @@ class AssignedDevice(NamedTuple):
 
     name: str
     share: float = 1.0
+
+
+def read_task_address() -> str | None:
+    """Return the address of the GPU that Spark has assigned to the running task, if any."""
+    module = sys.modules.get("pyspark.taskcontext")
+    context = module and module.TaskContext.get()
+    resource = context and context.resources().get("gpu")
+    return str(resource.addresses[0]) if resource and resource.addresses else None
 
 
 def find_device(setting: Device, rank: int = 0) -> AssignedDevice | None:

@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
+from sparkdl.train.profiling.usage import NUMBERS, ResourceUsageByRank
 
 RECENT_S = 15.0  # length of the sliding window
 WARMUP_S = 2.0  # after the first report; imports, kernel compilation and cold caches distort this period
 MIN_STEADY_S = 5.0  # of measurements after warm-up, before a bottleneck is reported
 MIN_INTERVAL_S = 1.0  # between snapshots
-DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(len(ResourceUsage._fields))
+DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(NUMBERS)
 
 
 class _ResourceUsageSnapshot(NamedTuple):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -60,6 +61,7 @@ class WorkerContext:
     spent_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
     writes_checkpoints: bool = field(default=True, kw_only=True)
+    _thread: threading.Thread = field(default_factory=threading.current_thread, init=False, repr=False)
 
     def record_time_breakdown(self, started: float, data_s: float, exposed_s: float) -> None:
         """Split the time since `started` into data loading, communication and compute, and accumulate it.
@@ -74,7 +76,9 @@ class WorkerContext:
     def build_usage_report(self, sent_bytes: float) -> dict[str, Any]:
         """Report this worker's time, memory and network usage since it started, for the driver. Thread-safe."""
         spent, profile = self.total_s, self.run.profile
-        usage = ResourceUsage.measure_current_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
+        usage = ResourceUsage.measure_current_process(
+            spent["data"], spent["compute"], spent["exposed"], sent_bytes, self._thread
+        )
         return usage._asdict() | {"profile": None if profile is None else profile.to_dict()}
 
     def restore_rank_state(self, arrays: Mapping[str, Array], rank: int | None = None) -> bool:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from sparkdl._base.devices import Device
 from sparkdl._base.fields import check_choice
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl._base.logs import inform
@@ -104,6 +105,7 @@ def fit(
     on_start: Callable[[FitSpec], None] | None = None,
     on_interrupt: OnInterrupt = "raise",
     effort: Effort | None = None,
+    device: Device | None = None,
 ) -> TrainedModel:
     """Train a neural network on a Spark DataFrame or an RDD, or on local data without Spark.
 
@@ -176,6 +178,8 @@ def fit(
             jobs. "raise" propagates the signal or raises `Cancelled`, and "return" returns the partially trained model.
         effort: For "tabular" on a small table: "fast" trains one network, "default" five, and "best" selects an
             ensemble of 12 by cross-validation. It sets `training.effort`.
+        device: "cuda" trains on the GPUs that Spark assigns or the host has, "cpu" with NumPy, and "auto" on GPUs if
+            the fit is large enough. It sets `training.device`. See docs/gpus.md.
 
     Returns:
         The trained model. Its `verdict` compares it with a baseline that ignores the features, and its `settings`
@@ -213,7 +217,8 @@ def fit(
     training = keep_recipe(training, optimizer, weights) if call.keeps_recipe else training
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(call.net, given)
-    rules = converted["optimizer"], converted["schedule"], resolve_training_options(converted["training"], effort)
+    training = resolve_training_options(converted["training"], effort, device)
+    rules = converted["optimizer"], converted["schedule"], training
     return run_fit(
         call,
         FitSettings(call.net, call.loss, *rules, metrics, resolve_callbacks(callbacks), scale_lr),

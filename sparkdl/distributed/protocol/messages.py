@@ -65,6 +65,7 @@ class MessageSchema(NamedTuple):
 _RUN = {f.name: type(f.default) for f in fields(TrainState) if f.name in COUNTERS}
 _STATE = {"run": _RUN, "schedule": {str: object}, "strategy": {str: object}}
 _PROFILE = (None, {str: {"seconds": float, "calls": int}})
+_USAGE = {"profile": _PROFILE, "device": (None, [str | int])}
 _RECORD = {"epoch": int, "step": int, "lr": float, "seconds": float, "samples_per_s": float}
 
 ANSWERS: Mapping[str, MessageSchema] = {
@@ -87,7 +88,7 @@ def build_rank_message_schemas(state: Mapping[str, Array]) -> dict[str, MessageS
         MessageKind.HELLO: MessageSchema({"host": str, "pid": int}),
         MessageKind.KERNELS: MessageSchema(get_type_hints(KernelStatus)),
         MessageKind.STEPS: MessageSchema({"steps": [{"run": _RUN, "logs": {str: float}}]}),
-        MessageKind.USAGE: MessageSchema(dict.fromkeys(ResourceUsage._fields, float) | {"profile": _PROFILE}),
+        MessageKind.USAGE: MessageSchema(dict.fromkeys(ResourceUsage._fields, float) | _USAGE),
         MessageKind.STATE: MessageSchema(_STATE, state),
         MessageKind.EPOCH: MessageSchema(_STATE | {"record": _RECORD}, state),
         MessageKind.FETCH: MessageSchema({"name": str, "index": [int]}),

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.devices import Device
 from sparkdl._base.sources import Decision
 from sparkdl._base.text import format_suggestion, match_name
 from sparkdl._base.typing import Shape
@@ -280,9 +281,12 @@ def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
     return SCHEMA.convert(SECTIONS[section], value, ConfigLocation(source, section, python=True))
 
 
-def resolve_training_options(value: Training | Mapping[str, Any] | None, effort: Effort | None = None) -> Training:
-    """Convert the arguments `training` and `effort` of `fit` to a `Training`. None gives the defaults."""
+def resolve_training_options(
+    value: Training | Mapping[str, Any] | None, effort: Effort | None = None, device: Device | None = None
+) -> Training:
+    """Convert the arguments `training`, `effort` and `device` of `fit` to a `Training`. None gives the defaults."""
     training: Training = Training() if value is None else convert_argument_to_config(Training, value, "training")
+    training = training if device is None else replace(training, device=device)
     return training if effort is None else replace(training, effort=effort)
 
 

@@ -6,17 +6,39 @@ import functools
 import logging
 import os
 import socket
+import threading
 import time
+import weakref
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._base.devices import read_task_address
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array
 from sparkdl.compiled import KernelStatus
 
 log = logging.getLogger(__name__)
+
+
+class DeviceUsage(NamedTuple):
+    """The device of one worker, with the arguments of `report_device` and the GPU address of its Spark task, or ""."""
+
+    name: str
+    used_bytes: int
+    total_bytes: int
+    precision: str
+    address: str = ""
+
+
+_devices = weakref.WeakKeyDictionary[threading.Thread, DeviceUsage]()  # by thread, since ranks may share a process
+
+
+def report_device(name: str, used_bytes: int, total_bytes: int, precision: str) -> None:
+    """Record the device of the worker that runs in this thread. The latest values travel with its `ResourceUsage`."""
+    address = read_task_address() or ""
+    _devices[threading.current_thread()] = DeviceUsage(name, int(used_bytes), int(total_bytes), precision, address)
 
 
 class ResourceUsage(NamedTuple):
@@ -29,6 +51,7 @@ class ResourceUsage(NamedTuple):
         cpu_s: CPU time of the process, over all cores.
         sent_bytes: Bytes sent to other hosts.
         memory_bytes: Resident memory of the process.
+        device: What the worker's thread has last passed to `report_device`.
     """
 
     data_s: float = 0.0
@@ -37,13 +60,23 @@ class ResourceUsage(NamedTuple):
     cpu_s: float = 0.0
     sent_bytes: float = 0.0
     memory_bytes: float = 0.0
+    device: DeviceUsage | None = None
 
     @classmethod
     def measure_current_process(
-        cls, data_s: float, compute_s: float, exposed_s: float = 0.0, sent_bytes: float = 0.0
+        cls,
+        data_s: float,
+        compute_s: float,
+        exposed_s: float = 0.0,
+        sent_bytes: float = 0.0,
+        thread: threading.Thread | None = None,
     ) -> ResourceUsage:
-        """Create a usage record with this process's total CPU time and current resident memory."""
-        return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _get_rss_bytes())
+        """Create a usage record with this process's CPU time and memory, and the device of the worker's `thread`."""
+        device = _devices.get(thread or threading.current_thread())
+        return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _get_rss_bytes(), device)
+
+
+NUMBERS = len(ResourceUsage._fields) - 1  # the fields before `device`
 
 
 class ResourceUsageByRank:
@@ -52,7 +85,8 @@ class ResourceUsageByRank:
     Attributes:
         began: `time.monotonic` value at which the workers started.
         places: Host and process ID of each worker, or "" if unknown.
-        spent: Usage values (workers, fields of `ResourceUsage`).
+        spent: Usage values (workers, numeric fields of `ResourceUsage`).
+        devices: The device of each worker, or None if it has reported none.
         heard: `time.monotonic` value of each worker's last report.
     """
 
@@ -60,12 +94,14 @@ class ResourceUsageByRank:
         self.began = time.monotonic() if began is None else began
         self.places = [""] * size
         self.kernels: list[KernelStatus | None] = [None] * size  # None until the rank has reported
-        self.spent: Array = np.zeros((size, len(ResourceUsage._fields)))
+        self.spent: Array = np.zeros((size, NUMBERS))
+        self.devices: list[DeviceUsage | None] = [None] * size
         self.heard: Array = np.zeros(size)
 
     def record_usage(self, rank: int, usage: ResourceUsage) -> None:
         """Store a worker's latest totals of time, CPU, network and memory use."""
-        self.spent[rank] = usage
+        self.spent[rank] = usage[:NUMBERS]
+        self.devices[rank] = DeviceUsage(*usage.device) if usage.device else None  # a message holds a list
         self.heard[rank] = time.monotonic()
 
     def compute_busy_share(self) -> float | None:
@@ -98,13 +134,12 @@ class ResourceUsageByRank:
 
         `shares` maps each rank to its process description and its usage. `seconds` is the job's wall time.
         """
-        now = time.monotonic()
         for rank, (place, usage) in shares.items():
             self.places[rank] = place
-            self.heard[rank] = now
             exposed_s = max(0.0, seconds - usage.data_s - usage.compute_s)
-            total = ResourceUsage(*(self.spent[rank] + usage._replace(exposed_s=exposed_s)))
-            self.spent[rank] = total._replace(memory_bytes=usage.memory_bytes)  # memory is a level, not a sum
+            total = ResourceUsage(*(self.spent[rank] + usage._replace(exposed_s=exposed_s)[:NUMBERS]))
+            # Memory is a level, not a sum.
+            self.record_usage(rank, total._replace(memory_bytes=usage.memory_bytes, device=usage.device))
 
 
 _get_hostname = functools.cache(socket.gethostname)
