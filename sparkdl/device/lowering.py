@@ -25,7 +25,7 @@ LossSums = tuple[Tensor, Tensor]  # the weighted sum of the losses, and the sum 
 
 _FORWARD_PASSES: dict[type, Callable[..., Any]] = {}
 _TAKES_ROWS: set[Callable[..., Any]] = set()
-_ARITHMETIC = ("forward", "backward", "__call__")
+_ARITHMETIC = ("forward", "backward", "__call__", "compute_losses_and_grads", "build_class_weights")
 
 
 def lowers[T: Callable[..., Any]](*kinds: type, takes_rows: bool = False) -> Callable[[T], T]:
@@ -70,6 +70,11 @@ def run_loss(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | None, c: 
     if (function := find_lowering(type(loss))) is not None:
         sums: LossSums = function(loss, z, y, w, c)
         return sums
+    return run_loss_on_host(loss, z, y, w, c)
+
+
+def run_loss_on_host(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
+    """Do as `run_loss` does, in NumPy."""
     _record_fallback(loss, c)
     total, weight, dz = loss(to_numpy(z).copy(), to_numpy(y), None if w is None else to_numpy(w))
     sums = z.new_tensor([total, weight], dtype=torch.float64)
