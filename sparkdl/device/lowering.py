@@ -23,15 +23,16 @@ from sparkdl.nn.model import Objective
 Tensors = Mapping[str, Any]  # a layer's parameters: name -> tensor, or name of a sublayer -> Tensors
 LossSums = tuple[Tensor, Tensor]  # the weighted sum of the losses, and the sum of the weights
 
-_FORWARD_PASSES: dict[type, Callable[..., Any]] = {}
+_FORWARD_PASSES: dict[type | str, Callable[..., Any]] = {}
 _TAKES_ROWS: set[Callable[..., Any]] = set()
 _ARITHMETIC = ("forward", "backward", "__call__", "compute_losses_and_grads", "build_class_weights")
 
 
-def lowers[T: Callable[..., Any]](*kinds: type, takes_rows: bool = False) -> Callable[[T], T]:
+def lowers[T: Callable[..., Any]](*kinds: type | str, takes_rows: bool = False) -> Callable[[T], T]:
     """Register `function(layer, p, x, c)` for layers, or `function(loss, z, y, w, c)` for losses.
 
-    x is a tensor, unless `takes_rows` also admits `HostRows`, and a tensor in float64 that may hold indices.
+    x is a tensor, unless `takes_rows` also admits `HostRows`, and a tensor in float64 that may hold indices. The classes
+    of applications, which this package must not import, are given by their dotted names.
     """
 
     def register(function: T) -> T:
@@ -48,13 +49,18 @@ def find_lowering(kind: type) -> Callable[..., Any] | None:
     """Return the forward pass of a type, or that of a base class whose arithmetic the type inherits."""
     _import_lowerings()
     for base in kind.__mro__:
-        if base in _FORWARD_PASSES:
-            return _FORWARD_PASSES[base]
+        if function := look_up_type(_FORWARD_PASSES, base):
+            return function
         own = {name for name, value in vars(base).items() if callable(value)}
         is_foreign = not base.__module__.startswith("sparkdl.")
         if own.intersection(_ARITHMETIC) or (is_foreign and any(_overrides_private(base, name) for name in own)):
             return None
     return None
+
+
+def look_up_type[T](table: Mapping[type | str, T], kind: type) -> T | None:
+    """Return the entry of exactly this type, whose key may be its dotted name."""
+    return table.get(kind) or table.get(f"{kind.__module__}.{kind.__qualname__}")
 
 
 def run_layer(layer: Layer, p: Tensors, x: Rows, c: Pass) -> Tensor:
