@@ -140,7 +140,7 @@ def fuse_layers(
     """
     fused: list[tuple[str, Layer]] = []
     before: Layer | None = None  # the previous layer, ignoring reshapes
-    named_layers = _move_relu_after_pooling(list(named_layers))
+    named_layers = move_relu_after_pooling(list(named_layers))
     for i, (name, layer) in enumerate(named_layers):
         overwrite_grad = i + 1 < len(named_layers) and type(named_layers[i + 1][1]) in owners
         activation = next((key for key, known in NORM_ACTIVATIONS.items() if layer == known), None)
@@ -169,7 +169,7 @@ def fuse_convolutions_with_pooling(named_layers: Sequence[tuple[str, Layer]]) ->
     return fused
 
 
-def _move_relu_after_pooling(named_layers: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
+def move_relu_after_pooling(named_layers: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
     for i in range(1, len(named_layers) - 1):
         before, layer, after = (part for _, part in named_layers[i - 1 : i + 2])
         if isinstance(layer, ReLU) and isinstance(after, MaxPool2D) and not isinstance(before, BatchNorm):

@@ -224,7 +224,7 @@ class Graph(Container):
         shapes = self._infer_shapes(in_shape)
         layers = self._map_node_names_to_layers()
         for node in self.nodes:
-            if owner := _find_node_owning_parameters(node):
+            if owner := find_node_owning_parameters(node):
                 shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
                 yield NamedSublayer(owner, layers[owner], shape)
 
@@ -270,7 +270,7 @@ class Graph(Container):
             inputs = [shapes[name] for name in node.inputs]
             input_depth = max(depths[name] for name in node.inputs)
             depths[node.name] = input_depth + estimate_merge_cost(node.merge, inputs).depth
-            if owner := _find_node_owning_parameters(node):
+            if owner := find_node_owning_parameters(node):
                 cost = layers[owner].estimate_cost(infer_merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
                 total = total.in_parallel_with(replace(cost, parameters=cost.parameters * (owner == node.name)))
@@ -284,7 +284,7 @@ class Graph(Container):
         remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:
             y, cache.merges[node.name] = merge_node_inputs(node.merge, [values[name] for name in node.inputs])
-            if owner := _find_node_owning_parameters(node):
+            if owner := find_node_owning_parameters(node):
                 inner = ctx.for_sublayer(owner)
                 if ctx.mask_seed is not None:  # equal inputs of two nodes get different masks
                     inner = inner._replace(mask_seed=zlib.crc32(node.name.encode(), ctx.mask_seed))
@@ -301,12 +301,12 @@ class Graph(Container):
         d, layers = self._split_output_gradient(cache.shapes, dy), self._map_node_names_to_layers()
         grads = _SharedLayerBufferAverager(self, cache.shapes, g)
         needs_grad = self._find_nodes_needing_gradients(g, ctx.dx)
-        uses = Counter(_find_node_owning_parameters(node) for node in self.nodes)
+        uses = Counter(find_node_owning_parameters(node) for node in self.nodes)
         for node in reversed(self.nodes):
             if not needs_grad[node.name]:
                 continue
             dnode, needs_dx = d.pop(node.name), any(needs_grad[name] for name in node.inputs)
-            if owner := _find_node_owning_parameters(node):
+            if owner := find_node_owning_parameters(node):
                 inner, params = ctx.for_sublayer(owner, needs_dx), p.get(owner, {})
                 uses[owner] -= 1
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
@@ -330,7 +330,7 @@ class Graph(Container):
         """
         needs_grad = dict.fromkeys(self._list_input_names(), needs_input_grad)
         for node in self.nodes:
-            is_trained = needs_gradient(g.get(_find_node_owning_parameters(node) or "", {}))
+            is_trained = needs_gradient(g.get(find_node_owning_parameters(node) or "", {}))
             needs_grad[node.name] = is_trained or any(needs_grad[name] for name in node.inputs)
         return needs_grad
 
@@ -353,7 +353,7 @@ class Graph(Container):
         for node in self.nodes:
             with reraise_as(InvalidValueError, f"Graph node {node.name!r}", ValueError):
                 shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
-                if owner := _find_node_owning_parameters(node):
+                if owner := find_node_owning_parameters(node):
                     needed_shapes = {
                         name: tuple(spec.shape) for name, spec in layers[owner].declare_params(shape).items()
                     }
@@ -406,7 +406,7 @@ class _SharedLayerBufferAverager:
     """Averages the buffer updates (such as BatchNorm statistics) of layers that several nodes share."""
 
     def __init__(self, graph: Graph, shapes: Mapping[str, Shape], g: Grads) -> None:
-        uses = Counter(owner for node in graph.nodes if (owner := _find_node_owning_parameters(node)))
+        uses = Counter(owner for node in graph.nodes if (owner := find_node_owning_parameters(node)))
         layers, first = graph._map_node_names_to_layers(), {node.name: node for node in graph.nodes}
         self.g, self.redirected = g, dict[str, Grads]()
         self.moved: list[tuple[Array, Array, int]] = []
@@ -442,7 +442,7 @@ class _SharedLayerBufferAverager:
         return redirected
 
 
-def _find_node_owning_parameters(node: Node) -> str | None:
+def find_node_owning_parameters(node: Node) -> str | None:
     """Return the name of the node whose parameters this node uses, or None if this node has no layer."""
     return node.name if node.layer is not None else node.shares
 

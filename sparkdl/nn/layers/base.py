@@ -67,6 +67,11 @@ class Layer1D(Layer):
         return params
 
 
+def to_2d_layer(layer: Layer1D) -> Layer:
+    """Return the layer that computes the same on images of height 1."""
+    return layer._equivalent_2d_layer
+
+
 def require_channel_axis(layer: Layer, in_shape: Shape) -> Shape:
     """Return `in_shape`, or raise ValueError if samples are scalars."""
     if not in_shape:

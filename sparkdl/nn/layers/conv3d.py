@@ -220,6 +220,16 @@ class AvgPool3D(_Pool3D):
         return AvgPool2D(*over_plane, self.count_include_pad), AvgPool2D(*over_depth, self.count_include_pad)
 
 
+def build_volume_windows(layer: Conv3D, in_shape: Shape) -> tuple[Window, Window]:
+    """Return a convolution's windows over (depth, 1) and over (height, width)."""
+    return layer._build_sliding_window(in_shape)
+
+
+def split_volume_pooling(layer: MaxPool3D | AvgPool3D) -> tuple[Layer, Layer]:
+    """Return the 2D layers that pool each plane, and then the depth."""
+    return layer._plane_and_depth_pools
+
+
 def _to_depth_height_width(layer_name: str, option_name: str, value: Any) -> Triple:
     """Expand one or three positive integers to (depth, height, width)."""
     values = tuple(value) if isinstance(value, tuple | list) else (value,) * 3

@@ -49,10 +49,10 @@ class MaxPool2D(Layer):
     dilation: window.PairLike = 1
 
     def __post_init__(self) -> None:
-        _build_pooling_window(self, (1, 1, 1))
+        build_pooling_window(self, (1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        win, _ = _build_pooling_window(self, in_shape)
+        win, _ = build_pooling_window(self, in_shape)
         size = window.compute_output_size("MaxPool2D", in_shape, win)
         if win.dilation != (1, 1) and not count_window_elements((in_shape[0], in_shape[1]), win).all():
             raise InvalidValueError(
@@ -63,7 +63,7 @@ class MaxPool2D(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         self.out_shape(x.shape[1:])
-        win, size = _build_pooling_window(self, x.shape[1:])[0], (x.shape[1], x.shape[2])
+        win, size = build_pooling_window(self, x.shape[1:])[0], (x.shape[1], x.shape[2])
         if not ctx.keep:
             y = max_pool_values(x, win)
             return y, (y, size)
@@ -72,10 +72,10 @@ class MaxPool2D(Layer):
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         argmax, size = cache
-        return max_pool_grad(dy, argmax, size, _build_pooling_window(self, (*size, 1))[0])
+        return max_pool_grad(dy, argmax, size, build_pooling_window(self, (*size, 1))[0])
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
+        taps = math.prod(build_pooling_window(self, in_shape)[0].kernel)
         operations = Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps))
         return add_memory_cost(self, in_shape, operations)
 
@@ -101,14 +101,14 @@ class AvgPool2D(Layer):
     count_include_pad: bool = False
 
     def __post_init__(self) -> None:
-        _build_pooling_window(self, (1, 1, 1))
+        build_pooling_window(self, (1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        win, _ = _build_pooling_window(self, in_shape)
+        win, _ = build_pooling_window(self, in_shape)
         return (*window.compute_output_size("AvgPool2D", in_shape, win), in_shape[2])
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
-        window.compute_output_size("AvgPool2D", x.shape[1:], _build_pooling_window(self, x.shape[1:])[0])
+        window.compute_output_size("AvgPool2D", x.shape[1:], build_pooling_window(self, x.shape[1:])[0])
         size = x.shape[1], x.shape[2]
         return avg_pool(x, *self._build_window_and_divisors(size)), size
 
@@ -116,12 +116,12 @@ class AvgPool2D(Layer):
         return avg_pool_grad(dy, cache, *self._build_window_and_divisors(cache))
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
+        taps = math.prod(build_pooling_window(self, in_shape)[0].kernel)
         operations = Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps) + 1)
         return add_memory_cost(self, in_shape, operations)
 
     def _build_window_and_divisors(self, size: Pair) -> tuple[Window, Array]:
-        win, pads = _build_pooling_window(self, (*size, 1))
+        win, pads = build_pooling_window(self, (*size, 1))
         return win, count_window_elements(size, win, pads if self.count_include_pad else ((0, 0), (0, 0)))
 
 
@@ -170,7 +170,7 @@ class GlobalAvgPool(Layer):
         return add_memory_cost(self, in_shape, Cost(work=math.prod(in_shape), depth=depth))
 
 
-def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
+def build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
     """Resolve a pooling layer's size, stride, dilation and padding for an input shape.
 
     Return the `Window`, whose padding includes any extra that `ceil_mode` needs, and the padding without that extra.
