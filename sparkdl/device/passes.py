@@ -112,6 +112,7 @@ class Pass:
     is_capturable: bool = True
     constants: list[Tensor] = field(default_factory=list)
     anchor: Tensor | None = None
+    proposals: dict[int, int] = field(default_factory=dict)  # how many values each entry of `buffers` averages
 
     @property
     def train(self) -> bool:
@@ -152,8 +153,13 @@ class Pass:
         return F.dropout(x, rate) if rate and self.train and self.has_noise else x
 
     def update_buffer(self, buffer: Tensor, value: Tensor) -> None:
-        """Propose the next value of a buffer in the parameters, which itself must not change."""
-        self.buffers[id(buffer)] = value.detach()
+        """Propose the next value of a buffer in the parameters, which itself must not change.
+
+        The proposals of a shared layer's uses are averaged.
+        """
+        key = id(buffer)
+        count = self.proposals[key] = self.proposals.get(key, 0) + 1
+        self.buffers[key] = value.detach() if count == 1 else self.buffers[key].lerp(value.detach(), 1 / count)
 
     def require(self, holds: Tensor, message: str) -> None:
         """Raise InvalidValueError after the pass unless all of `holds` is true. The pass must survive either way."""
