@@ -63,7 +63,7 @@ def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1
     p = _prepare_products(net, p, packs=len(sources) >= MIN_PACKING_ROWS)
     # Each step reads all weights, so a larger model needs more rows to be efficient.
     capacity = max(CACHE_VALUES, sum(inputs * outputs for inputs, outputs in net.dense_weight_shapes.values()))
-    slots = net.encoder._count_tokens(sources) + beams * CACHE_GROWTH
+    slots = net.encoder.count_tokens(sources) + beams * CACHE_GROWTH
     order = np.argsort(slots, kind="stable")
     shares = np.cumsum(np.maximum(2 * net.depth * net.heads * net.head_size * slots[order] / capacity, 1 / MAX_ROWS))
     batch_of = np.ceil(shares / shares[-1:] * np.ceil(shares[-1:]))  # of equal size, since a small batch is slow

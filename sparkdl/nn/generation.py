@@ -150,7 +150,7 @@ class _Step(_Prefill):
         super().__init__(net, np.ones((len(positions), 1), np.intp), cache, positions)
         self.ages = positions[:, None] - np.arange(positions.max() + 1)  # of the cached tokens; negative if unused
 
-    def _list_kept_tokens(self, block: int) -> Array | slice:
+    def list_kept_tokens(self, block: int) -> Array | slice:
         return slice(None)
 
     def _attend(self, heads: Array, window: int) -> Array:

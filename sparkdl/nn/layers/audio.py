@@ -56,7 +56,11 @@ class AudioEncoder(PackedTransformer):
         check_fields(self)
 
     @property
-    def _stem(self) -> Sequential:
+    def stem(self) -> Sequential:
+        """The convolutions that turn frames into tokens.
+
+        :meta private:
+        """
         return Sequential([Conv1D(self.width, 3, padding=1), GELU(), Conv1D(self.width, 3, 2, 1), GELU()])
 
     def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
@@ -68,14 +72,16 @@ class AudioEncoder(PackedTransformer):
             )
         return tokens
 
-    def _count_tokens(self, x: Array) -> Array:
-        return np.array([len(self._select_tokens(sample)[1]) for sample in x], np.intp)
+    def count_tokens(self, x: Array) -> Array:
+        return np.array([len(self.select_tokens(sample)[1]) for sample in x], np.intp)
 
-    def _select_tokens(self, sample: Array) -> tuple[Array, Array, Array]:
+    def select_tokens(self, sample: Array) -> tuple[Array, Array, Array]:
         """Select the tokens of a sample that the transformer processes, according to `padding_stride`.
 
         Return the input frames of the convolutions, each token's position, and each token's row in the convolutions'
         output.
+
+        :meta private:
         """
         tokens = sample.reshape(-1, 2 * self.bands)
         total = len(tokens)
@@ -109,26 +115,26 @@ class AudioEncoder(PackedTransformer):
         return run
 
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = {f"stem/{name}": spec for name, spec in self._stem.declare_params((2, self.bands)).items()}
+        specs = {f"stem/{name}": spec for name, spec in self.stem.declare_params((2, self.bands)).items()}
         return specs | {"positions": ParamSpec((self.positions, self.width), EMBEDDING_INIT)}
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
         parts = []
-        for frames, positions, rows in map(self._select_tokens, x):
-            h, _ = self._stem.forward(p["stem"], frames.astype(p["positions"].dtype), Ctx(keep=False))
+        for frames, positions, rows in map(self.select_tokens, x):
+            h, _ = self.stem.forward(p["stem"], frames.astype(p["positions"].dtype), Ctx(keep=False))
             parts.append(h[0, rows] + p["positions"][positions])
         return np.concatenate(parts)
 
     def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
-        for frames, positions, rows in map(self._select_tokens, x):
+        for frames, positions, rows in map(self.select_tokens, x):
             own, dh = np.split(dh, [len(rows)])
             if needs_gradient(g, "positions"):
                 embed_grad(g["positions"], positions, own)
             if needs_gradient(g, "stem"):
-                h, cache = self._stem.forward(p["stem"], frames.astype(dh.dtype), Ctx())
+                h, cache = self.stem.forward(p["stem"], frames.astype(dh.dtype), Ctx())
                 d = np.zeros_like(h)
                 embed_grad(d[0], rows, own)
-                self._stem.backward(p["stem"], cache, d, g["stem"], Ctx(dx=False))
+                self.stem.backward(p["stem"], cache, d, g["stem"], Ctx(dx=False))
 
 
 class _WeightedAttention(PackedAttention):

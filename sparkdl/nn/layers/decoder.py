@@ -93,7 +93,7 @@ class TextDecoder(PackedTransformer):
             )
         return in_shape[0]
 
-    def _count_tokens(self, x: Array) -> Array:
+    def count_tokens(self, x: Array) -> Array:
         return np.asarray(np.count_nonzero(x, axis=1))
 
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -139,7 +139,7 @@ class DecoderPass(TransformerPass):
         d = super().backward(p, dy, g, lowest)
         return None if d is None else scatter_rows(d, self.own, len(self.sources))
 
-    def _list_kept_tokens(self, block: int) -> Array | slice:
+    def list_kept_tokens(self, block: int) -> Array | slice:
         return self.predicting if block == self.net.depth - 1 else slice(None)
 
     def _attend(self, heads: Array, window: int) -> Array:

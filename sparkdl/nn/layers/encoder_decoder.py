@@ -51,7 +51,11 @@ class CrossAttendingTransformer(PackedTransformer):
         self._require(is_plain, "key_heads must equal heads, and windows be empty", "heads key_heads windows")
 
     @cached_property
-    def _adapted_encoder(self) -> PackedTransformer:
+    def adapted_encoder(self) -> PackedTransformer:
+        """The encoder with this layer's `lora_rank`.
+
+        :meta private:
+        """
         return replace(self.encoder, lora_rank=self.lora_rank)
 
     @property
@@ -65,7 +69,7 @@ class CrossAttendingTransformer(PackedTransformer):
         return super()._list_norms() | {f"block_{i}/cross_norm": self.width for i in range(self.depth)}
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._adapted_encoder.declare_params(self._get_source_shape(in_shape))
+        specs = self.adapted_encoder.declare_params(self._get_source_shape(in_shape))
         own = {f"encoder/{name}": spec for name, spec in specs.items() if name != TOKEN_TABLE}
         return own | super().declare_params(in_shape)
 
@@ -139,7 +143,7 @@ class EncoderDecoder(TextDecoder, CrossAttendingTransformer):
         self._require(len(in_shape) == 1, f"a sample must be a vector, unlike {tuple(in_shape)}", "positions")
         return in_shape[0]
 
-    def _count_tokens(self, x: Array) -> Array:
+    def count_tokens(self, x: Array) -> Array:
         return np.asarray(np.count_nonzero(x, axis=1) * (x[:, 0] > 0))
 
     def _start_pass(self, x: Array, ctx: Ctx) -> TransformerPass:
@@ -179,14 +183,14 @@ class EncoderDecoderPooler(TextEncoder, CrossAttendingTransformer):
     """
 
     def split_samples(self, x: Array) -> tuple[Array, Array]:
-        lengths = self._count_tokens(x)
-        sources = np.take_along_axis(x, np.argsort(x == 0, axis=1, kind="stable")[:, : lengths.max()], axis=1)
+        lengths = self.count_tokens(x)
+        sources = np.take_along_axis(x, np.argsort(x == 0, axis=1, kind="stable")[:, : lengths.max(initial=1)], axis=1)
         shifted = np.roll(sources, 1, axis=1) * (sources != 0)
         shifted[:, 0] = sources[np.arange(len(x)), lengths - 1]
         return sources, shifted
 
     def _start_pass(self, x: Array, ctx: Ctx) -> TransformerPass:
-        run = CrossAttentionPass(self, self._count_tokens(x), ctx)
+        run = CrossAttentionPass(self, self.count_tokens(x), ctx)
         run.encoder_input = self.split_samples(x)[0]
         return run
 
@@ -207,8 +211,8 @@ class CrossAttentionPass(TransformerPass):
 
     def encode(self, p: Params) -> Array:
         """Run the encoder and store its outputs in `memory`. Return the number of encoder tokens of each sample."""
-        y, cache = self.net._adapted_encoder.forward(_select_encoder(p), self.encoder_input, self.encoder_ctx)
-        counts = self.net.encoder._count_tokens(self.encoder_input)
+        y, cache = self.net.adapted_encoder.forward(select_encoder(p), self.encoder_input, self.encoder_ctx)
+        counts = self.net.encoder.count_tokens(self.encoder_input)
         is_token = np.arange(y.shape[1]) < counts[:, None]
         self.memory = y[is_token]
         self._save_for_backward((cache, is_token))
@@ -234,7 +238,7 @@ class CrossAttentionPass(TransformerPass):
             grads = Gradients({})
             grads.places = {name: get_accumulator(g["encoder"], name) for name in g["encoder"]}
             grads.places["tokens"] = get_accumulator(g, "tokens")
-            self.net._adapted_encoder.backward(_select_encoder(p), cache, padded, grads, self.encoder_ctx)
+            self.net.adapted_encoder.backward(select_encoder(p), cache, padded, grads, self.encoder_ctx)
         return d
 
     def _apply_cross_attention(self, p: Params, h: Array) -> Array:
@@ -274,7 +278,7 @@ class CrossAttentionPass(TransformerPass):
         `per_query` arrays have a row per query, and `per_key` arrays a row per encoder token. Samples without queries
         are skipped.
         """
-        counts = self._count_rows(per_query[0]), self.net.encoder._count_tokens(self.encoder_input)
+        counts = self._count_rows(per_query[0]), self.net.encoder.count_tokens(self.encoder_input)
         query_ends, key_ends = (np.cumsum(each)[:-1] for each in counts)
         parts = [np.split(each, query_ends) for each in per_query] + [np.split(each, key_ends) for each in per_key]
         return ([each.swapaxes(0, 1)[None] for each in views] for views in zip(*parts, strict=True) if len(views[0]))
@@ -285,6 +289,6 @@ class _AnswerPass(CrossAttentionPass, DecoderPass):
     shares_prefix = False  # the states of equal tokens depend on the encoder's input
 
 
-def _select_encoder(p: Params) -> Params:
+def select_encoder(p: Params) -> Params:
     """Return the encoder's parameters, with the token embeddings that it shares."""
     return {**p["encoder"], "tokens": p["tokens"]}

@@ -77,7 +77,7 @@ class TextEncoder(PackedTransformer):
             )
         return in_shape[0]
 
-    def _count_tokens(self, x: Array) -> Array:
+    def count_tokens(self, x: Array) -> Array:
         return np.asarray(np.count_nonzero(x, axis=1))
 
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -149,7 +149,7 @@ class VisionTransformer(PackedTransformer):
             )
         return 1 + in_shape[0] * in_shape[1] // self.patch**2
 
-    def _count_tokens(self, x: Array) -> Array:
+    def count_tokens(self, x: Array) -> Array:
         return np.full(len(x), self._compute_max_tokens_per_sample(x.shape[1:]))
 
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:

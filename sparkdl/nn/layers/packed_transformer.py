@@ -48,8 +48,11 @@ class PackedTransformer(TransformerOptions):
         """Return the maximum number of tokens per sample. Raise ValueError if `in_shape` is not supported."""
 
     @abstractmethod
-    def _count_tokens(self, x: Array) -> Array:
-        """Return the number of non-padding tokens in each sample of the batch."""
+    def count_tokens(self, x: Array) -> Array:
+        """Return the number of non-padding tokens in each sample of the batch.
+
+        :meta private:
+        """
 
     @abstractmethod
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -68,7 +71,7 @@ class PackedTransformer(TransformerOptions):
 
     def _start_pass(self, x: Array, ctx: Ctx) -> TransformerPass:
         """Return the pass over a chunk of samples, which are sorted by length."""
-        return TransformerPass(self, self._count_tokens(x), ctx)
+        return TransformerPass(self, self.count_tokens(x), ctx)
 
     def list_product_weights(self, in_shape: Shape) -> list[str]:
         return [f"{prefix}/W" for prefix in self.dense_weight_shapes]
@@ -131,7 +134,7 @@ class PackedTransformer(TransformerOptions):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, list[_SequenceChunk]]]:
         y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)
-        lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
+        lengths, chunks, budget = self.count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _chunk_sequences_by_length(lengths):
             seeds = self._draw_seeds(x[rows], ctx)
             budget -= int(self.count_activations(lengths[rows]).sum())

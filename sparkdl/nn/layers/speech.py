@@ -86,5 +86,5 @@ class SpeechDecoder(EncoderDecoder):
         self._require(2 <= tokens <= self.positions, rule, "spectrogram_size positions")
         return tokens
 
-    def _count_tokens(self, x: Array) -> Array:
+    def count_tokens(self, x: Array) -> Array:
         return np.asarray(np.count_nonzero(x[:, self.spectrogram_size :], axis=1))

@@ -59,12 +59,19 @@ class PairEncoder(TextReader):
 
     separators: int = 1
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+    def join_texts(self, x: Array) -> Array:
+        """Return the padded token IDs (N, length) of the pairs.
+
+        :meta private:
+        """
         joined = np.zeros((len(x), self.length), np.int64)
         for row, first, second in zip(joined, *np.hsplit(x, 2), strict=True):
             tokens = self._join(first[first != 0], second[second != 0])
             row[: len(tokens)] = tokens
-        y, cache = run_forward(self.body, p["body"], joined, ctx.for_sublayer("body"))
+        return joined
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        y, cache = run_forward(self.body, p["body"], self.join_texts(x), ctx.for_sublayer("body"))
         return y, (x.shape, cache)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
@@ -118,8 +125,15 @@ class HypothesisScorer(TextReader):
         others = len(self.hypotheses) - 1
         return Cost(work=others * pair.work, madds=others * pair.madds)
 
+    def iter_pairs(self, x: Array) -> Iterator[Array]:
+        """Yield the token IDs (1, tokens) of each text with each hypothesis.
+
+        :meta private:
+        """
+        return (self._join(text[text != 0], hypothesis) for text in x for hypothesis in self.hypotheses)
+
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        pairs = (self._join(text[text != 0], hypothesis) for text in x for hypothesis in self.hypotheses)
+        pairs = self.iter_pairs(x)
         scores = []
         size = max(BLOCK_PAIRS, len(x) * len(self.hypotheses) * ctx.keep)  # a backward pass needs a single block
         for block in itertools.batched(pairs, size, strict=False) if len(x) else [(x.astype(np.int64),)]:
@@ -159,17 +173,24 @@ class WordEncoder(TextReader):
     def measure_outputs(self, x: Array) -> Array:
         return np.array([len(first_tokens) for _, first_tokens in _iter_texts(x)], np.intp)
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+    def locate_words(self, x: Array) -> tuple[Array, Array]:
+        """Return the padded windows of all texts, and the row, position, window and token (4, words) of each word.
+
+        :meta private:
+        """
         windows = [np.zeros((0, 1), np.intp)]
-        places = [np.zeros((4, 0), np.intp)]  # of each word: its row and position, and its window and token
+        places = [np.zeros((4, 0), np.intp)]
         count = 0
         for row, (tokens, first_tokens) in enumerate(_iter_texts(x)):
             own, window, token = self._cut_windows(tokens, first_tokens)
             places.append(np.stack([np.full_like(token, row), np.arange(len(token)), count + window, token]))
             windows.append(own)
             count += len(own)
-        rows, positions, window, token = np.hstack(places)
-        h, cache = run_forward(self.body, p["body"], concatenate_padded(windows), ctx.for_sublayer("body"))
+        return concatenate_padded(windows), np.hstack(places)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        windows, (rows, positions, window, token) = self.locate_words(x)
+        h, cache = run_forward(self.body, p["body"], windows, ctx.for_sublayer("body"))
         y = np.zeros((len(x), positions.max(initial=0) + 1, h.shape[2]), h.dtype)
         y[rows, positions] = h[window, token]
         return y, (h.shape, (window, token), (rows, positions), cache)

@@ -66,7 +66,7 @@ class TransformerPass:
         for i in range(self.net.depth):
             block = p[f"block_{i}"]
             y = self._apply_attention(block, self._normalize(block, "norm1", h, self.net.pre_norm), i)
-            h = self._add_residual(block, "norm1", y, h[self._list_kept_tokens(i)])
+            h = self._add_residual(block, "norm1", y, h[self.list_kept_tokens(i)])
             h = self._apply_cross_attention(block, h)
             y = self._apply_mlp(block, self._normalize(block, "norm2", h, self.net.pre_norm))
             h = self._add_residual(block, "norm2", y, h)
@@ -94,7 +94,7 @@ class TransformerPass:
             if is_last:
                 break
             d = self._backprop_norm(block, "norm1", d, grads, pre_norm)
-            d[self._list_kept_tokens(i)] += skip
+            d[self.list_kept_tokens(i)] += skip
         if lowest is not None:
             return None
         if "projection" in p:
@@ -132,7 +132,7 @@ class TransformerPass:
             d = self._backprop_norm(p, "distance_norm", cast(Array, self.distances), g)
             embed_grad(g["distances"], attention.bucket_distances(), d)
 
-    def _list_kept_tokens(self, block: int) -> Array | slice:
+    def list_kept_tokens(self, block: int) -> Array | slice:
         """Return the tokens whose outputs a block must compute. The last block computes only those that are pooled."""
         if block < self.net.depth - 1 or self.net.pooling not in SINGLE_TOKEN_POOLINGS:
             return slice(None)
@@ -168,7 +168,7 @@ class TransformerPass:
 
     def _count_rows(self, h: Array) -> Array:
         """Return each sequence's number of rows in `h`, which holds all tokens or those that the last block keeps."""
-        kept = slice(None) if len(h) == len(self.owners) else self._list_kept_tokens(self.net.depth - 1)
+        kept = slice(None) if len(h) == len(self.owners) else self.list_kept_tokens(self.net.depth - 1)
         return np.bincount(self.owners[kept], minlength=len(self.lengths))
 
     def _save_for_backward(self, cache: Any) -> None:
@@ -243,13 +243,13 @@ class TransformerPass:
         for name, part in self._list_normalized_heads(heads):
             part[...] = self._normalize(p, name, part.copy())
         self._rotate_and_scale(heads, block, 1)
-        joined = self._attend(heads, self.net.windows[block] if self.net.windows else 0)[self._list_kept_tokens(block)]
+        joined = self._attend(heads, self.net.windows[block] if self.net.windows else 0)[self.list_kept_tokens(block)]
         return self._apply_dense(p["out"], joined.reshape(len(joined), self.net.heads * size))
 
     def _backprop_attention(self, p: Params, dy: Array, g: Grads, block: int, needs_dx: bool) -> Array:
         tokens = len(self.positions)
         djoined = self._backprop_dense(p["out"], dy, g["out"]).reshape(len(dy), self.net.heads, self.net._head_size)
-        dheads = self._backprop_attend(scatter_rows(djoined, self._list_kept_tokens(block), tokens))
+        dheads = self._backprop_attend(scatter_rows(djoined, self.list_kept_tokens(block), tokens))
         self._rotate_and_scale(dheads, block, -1)
         for name, part in reversed(self._list_normalized_heads(dheads)):
             part[...] = self._backprop_norm(p, name, part.copy(), g)
@@ -302,12 +302,12 @@ class TransformerPass:
                 choices.append(np.stack([span.start + h[span].argmax(axis=0) for span in spans]))
                 parts.append(np.take_along_axis(h, choices[-1], axis=0))
             else:
-                choices.append(self._weigh_tokens(mode, skipped).astype(h.dtype))
+                choices.append(self.compute_pooling_weights(mode, skipped).astype(h.dtype))
                 parts.append(np.stack([choices[-1][span] @ h[span] for span in spans]))
         self._save_for_backward(choices)
         return np.hstack(parts)
 
-    def _weigh_tokens(self, mode: str, skipped: Array) -> Array:
+    def compute_pooling_weights(self, mode: str, skipped: Array) -> Array:
         """Return each token's weight in a pooling mode that is a weighted sum, ignoring `skipped` leading tokens."""
         start, first, length = (np.repeat(each, self.lengths) for each in (self.starts, skipped, self.lengths))
         position = np.arange(len(start)) - start
