@@ -88,6 +88,7 @@ class Pass:
         dtype: The type of the parameters. Under autocast, activations may be bfloat16.
         ctx: The options of the pass. Its fields that change between steps must be read through `stage_context`.
         has_noise: Whether dropout applies in training. Comparisons with NumPy turn it off.
+        pads_outputs: Whether outputs of varying length may be longer than in NumPy, so that fewer graphs are needed.
         supplied: The results of `stages` for this batch, on the device. If None, the pass computes them.
         stages: The host's work, in the order of the calls to `stage`.
         reads_rows: Whether a layer needs the batch on the host, instead of as a tensor.
@@ -103,6 +104,7 @@ class Pass:
     dtype: torch.dtype
     ctx: Ctx
     has_noise: bool = True
+    pads_outputs: bool = False
     supplied: Iterator[tuple[Any, ...]] | None = None
     stages: list[Stage] = field(default_factory=list)
     reads_rows: bool = False
