@@ -154,6 +154,10 @@ class Pass:
         """Zero each element with probability `rate` in training, and scale the others."""
         return F.dropout(x, rate) if rate and self.train and self.has_noise else x
 
+    def disable_autocast(self) -> Any:
+        """Return a context manager in which products keep the type of their operands."""
+        return torch.autocast("cuda" if self.device.type == "cuda" else "cpu", enabled=False)
+
     def update_buffer(self, buffer: Tensor, value: Tensor) -> None:
         """Propose the next value of a buffer in the parameters, which itself must not change.
 

@@ -37,15 +37,19 @@ VALUE_SHARE = 0.25  # of the values' terms in a detector's score, which keeps th
 TAIL_START = 1.5  # in standard deviations from the mean
 
 
+def draw_noise_key(ctx: nn.Ctx) -> Array:
+    """Draw the uint64 key (1,) that all rows of a step share."""
+    if ctx.rng is None:
+        raise InvalidValueError("The denoiser draws random numbers in training; pass Ctx(train=True, rng=...).")
+    return np.random.SeedSequence(ctx.step_key or int(ctx.rng.integers(2**63))).generate_state(1, np.uint64)
+
+
 def draw_uniform(x: Array, ctx: nn.Ctx, count: int) -> Array:
     """Draw float32 numbers (N, count) in (0, 1) that depend only on the seed, the step and each row of x (N, D).
 
     A row thus gets the same noise wherever it is computed. Outside a training step, the context's generator decides.
     """
-    if ctx.rng is None:
-        raise InvalidValueError("The denoiser draws random numbers in training; pass Ctx(train=True, rng=...).")
-    keys = np.random.SeedSequence(ctx.step_key or int(ctx.rng.integers(2**63)))
-    rows = mix64(hash_rows(np.ascontiguousarray(x).view(np.uint8)) ^ keys.generate_state(1, np.uint64))
+    rows = mix64(hash_rows(np.ascontiguousarray(x).view(np.uint8)) ^ draw_noise_key(ctx))
     bits = mix64(rows[:, None] + GOLDEN * np.arange(1, (count + 1) // 2 + 1, dtype=np.uint64)).view(np.uint32)
     return np.asarray(((bits[:, :count] >> 9).astype(np.float32) + 0.5) * np.float32(2.0**-23))
 

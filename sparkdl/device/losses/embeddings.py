@@ -45,11 +45,16 @@ def compare_with_candidates(z: Tensor, ids: Tensor) -> Tensor:
 
     Column n is the positive of row n. Any other candidate that is not a true negative of the query gets -inf.
     """
-    norms = vector_norm(z, dim=2, keepdim=True)
-    u = z / norms.where(norms >= MIN_NORM, 1)
+    u = normalize(z)
     queries, texts = ids[:, :1], ids[:, 1:].T.flatten()
     # Counts the rows that pair a query with a candidate's text.
     pairs = (queries == queries.T).to(z.dtype) @ (ids[:, 1:2] == texts).to(z.dtype)
     is_known = (pairs > 0) | (queries == texts) | (texts == ABSENT)
     is_own = torch.eye(*is_known.shape, dtype=torch.bool, device=z.device)
     return (u[:, 0] @ u[:, 1:].transpose(0, 1).flatten(0, 1).T).masked_fill(is_known & ~is_own, -math.inf)
+
+
+def normalize(z: Tensor) -> Tensor:
+    """Return unit vectors along the last axis. A zero vector stays zero."""
+    norms = vector_norm(z, dim=-1, keepdim=True)
+    return z / norms.where(norms >= MIN_NORM, 1)

@@ -158,10 +158,7 @@ class NextItem(Layer):
         scored = None if ctx.train else np.cumsum(lengths)[lengths > 0] - 1
         encoding = _Encoding(self, inputs, lengths, ctx)
         h = encoding.forward(p, scored)
-        sample = ctx.sample
-        if sample is None:
-            sample = self.sample_rows(ctx.rng) if ctx.train and ctx.rng else _list_all_rows(len(table))
-        sample = sample.choose_group(ctx.rng)
+        sample = self._choose_candidates(ctx, len(table))
         softmax = _SampledSoftmax(table, sample, h, targets if scored is None else targets[scored])
         if not self.repeats:
             owner = np.repeat(np.arange(len(x)), lengths)
@@ -180,6 +177,13 @@ class NextItem(Layer):
         if counts.any():
             encoding.backward(p, softmax.backward(np.repeat(dy[:, LOSS], counts), g["items"]["E"]), g)
         return np.zeros(shape, dy.dtype)
+
+    def _choose_candidates(self, ctx: Ctx, table_rows: int) -> RowSample:
+        """Return the rows of the item table against which one forward pass scores its targets."""
+        sample = ctx.sample
+        if sample is None:
+            sample = self.sample_rows(ctx.rng) if ctx.train and ctx.rng else _list_all_rows(table_rows)
+        return sample.choose_group(ctx.rng)
 
 
 def _list_all_rows(count: int) -> RowSample:

@@ -24,12 +24,17 @@ class Entity(NamedTuple):
     stop: int
 
 
+def split_tag(tag: str) -> tuple[str, ...]:
+    """Return the prefix and the type of a tag."""
+    return match.groups("") if (match := PREFIXED.fullmatch(tag)) else ("I", tag)
+
+
 def find_entities(tags: Sequence[str]) -> list[Entity]:
     """List the entities of one sequence by the rules of CoNLL's evaluation. A tag without a prefix counts as I-tag."""
     entities = list[Entity]()
     is_open = False
     for position, tag in enumerate(tags):
-        prefix, kind = match.groups("") if (match := PREFIXED.fullmatch(tag)) else ("I", tag)
+        prefix, kind = split_tag(tag)
         if is_open and prefix in "IEL" and kind == entities[-1].type:
             entities[-1] = entities[-1]._replace(stop=position + 1)
         elif tag != OUTSIDE:

@@ -1,0 +1,94 @@
+"""The denoising network of anomaly detectors and autoencoders."""
+
+from __future__ import annotations
+
+import math
+import sys
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from sparkdl.data.shards.hashing import _LAST_SHIFT, _MIX_ROUNDS, GOLDEN, mix64
+from sparkdl.device.layers.tabular import look_up, read_rows
+from sparkdl.device.losses.denoising import DENOISING
+from sparkdl.device.lowering import Tensors, lowers, run_layer
+from sparkdl.device.passes import Pass, Rows
+from sparkdl.nn.layers.dense import Dense
+
+
+@lowers(f"{DENOISING}.Denoiser", takes_rows=True)
+def _denoise(layer: Any, p: Tensors, x: Rows, c: Pass) -> Tensor:
+    def dense(name: str, h: Tensor) -> Tensor:
+        return run_layer(Dense(p[name]["W"].shape[1]), p[name], h, c)
+
+    x = read_rows(x, c)
+    clean, states = _split(layer, x, c)
+    values, observed = _corrupt(layer, x, clean, states, c) if c.train and layer.noise else (clean, states)
+    noise = values - clean
+    values = values.to(c.dtype).clamp(c.tensor(-layer._bounds), c.tensor(layer._bounds))
+    marks = values.new_zeros(len(x), int(layer._counts.sum())).scatter_(1, c.tensor(layer._starts) + observed, 1.0)
+    is_input = np.ones(marks.shape[1], bool)
+    is_input[layer._starts[~layer._is_category] + sys.modules[DENOISING].PRESENT] = False
+
+    names = ["numbers", *(f"column_{i}" for i in range(len(layer.inputs)))]
+    table = look_up(torch.cat([p[name]["E"] for name in names if name in p]), c.tensor(layer._table_order))
+    input_weights, output_weights, output_bias = table.split(layer._head_width, 1)
+    with c.disable_autocast():
+        first = torch.addmm(p["input"]["b"], torch.cat([values, marks * c.tensor(is_input)], 1), input_weights)
+    h = dense("hidden", first[:, : layer.hidden].relu()).relu()
+    if layer.dim:
+        code = dense("code", h) + first[:, layer.hidden :]
+        if layer.embeds:
+            return code
+        h = torch.cat([dense("decode", dense("expand", code).relu()).relu().to(c.dtype), code], 1)
+    elif layer.embeds:
+        return h
+    evidence = marks * c.tensor(layer._evidence.repeat(layer._counts))
+    offsets = torch.cat([torch.zeros_like(values) if layer.dim else values, evidence], 1)
+    with c.disable_autocast():
+        outputs = [torch.addmm(offsets + output_bias.T, h.to(c.dtype), output_weights.T), clean, states]
+    if layer.detects:
+        outputs += [dense("detect", h), noise]
+    return torch.cat([output.to(c.dtype) for output in outputs], 1)
+
+
+def _split(layer: Any, x: Tensor, c: Pass) -> tuple[Tensor, Tensor]:
+    """Return the values (N, V) and the states (N, columns) of encoded rows."""
+    app = sys.modules[DENOISING]
+    first = x.index_select(1, c.tensor(layer._input_starts))
+    columns = np.repeat(np.arange(len(layer.inputs)), [column.width for column in layer.inputs])
+    is_present = torch.zeros_like(first).index_add_(1, c.tensor(columns), x.abs()) != 0
+    states = first.where(first < app.MAX_STATES, app.UNSEEN).where(c.tensor(layer._is_category), is_present.double())
+    values = x.index_select(1, c.tensor(np.array(layer.positions, np.int64)))
+    return values, c.to_indices(states, c.tensor(layer._counts))
+
+
+def _corrupt(layer: Any, x: Tensor, values: Tensor, states: Tensor, c: Pass) -> tuple[Tensor, Tensor]:
+    """Add Gaussian noise to some values and redraw some states."""
+    widths = [1, 1, *[values.shape[1]] * 3, *[states.shape[1]] * 2]
+    share, level, hit, radius, angle, redraw, choice = _draw_uniform(x, sum(widths), c).split(widths, 1)
+    normal = (-2 * radius.log()).sqrt() * (math.tau * angle).cos()
+    drawn = (choice.double() * c.tensor(layer._counts)).long()
+    states = drawn.where(redraw < c.tensor(layer._redraw_rates, torch.float64), states)
+    is_present = states.index_select(1, c.tensor(layer._owners))
+    return (values + layer.noise * level * (hit < share.square()) * normal) * is_present, states
+
+
+def _draw_uniform(x: Tensor, count: int, c: Pass) -> Tensor:
+    """Draw the numbers (N, count) of the NumPy version, which hashes each row, so that any worker adds the same noise."""
+    (key,) = c.stage_context(lambda ctx: (sys.modules[DENOISING].draw_noise_key(ctx).view(np.int64),))
+    word_keys = mix64(GOLDEN * np.arange(1, x.shape[1] + 1, dtype=np.uint64))
+    counters = GOLDEN * np.arange(1, (count + 1) // 2 + 1, dtype=np.uint64)
+    rows = _mix(_mix(x.view(torch.int64) ^ c.tensor(word_keys.view(np.int64))).sum(1, keepdim=True))
+    bits = _mix(_mix(rows ^ key) + c.tensor(counters.view(np.int64))).view(torch.int32)[:, :count]
+    return (((bits >> 9) & (2**23 - 1)).float() + 0.5) * 2.0**-23
+
+
+def _mix(z: Tensor) -> Tensor:
+    """Compute `mix64` with signed integers, whose right shift copies the sign bit."""
+    for shift, factor in (*_MIX_ROUNDS, (_LAST_SHIFT, None)):
+        z = z ^ ((z >> int(shift)) & (2 ** (64 - int(shift)) - 1))
+        z = z if factor is None else z * int(factor.view(np.int64))
+    return z
