@@ -13,10 +13,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
+from operator import attrgetter
 from typing import Any, TypeVar
 
 import numpy as np
 
+from sparkdl._base.devices import divide_device_slot
 from sparkdl._base.security import get_security
 from sparkdl.backends.base import (
     BroadcastRef,
@@ -90,7 +92,7 @@ class ProcessBackend(LocalBackend):
         size = len(shards.handles)
         reserve_descriptors(f"The driver of {size} workers", RANK_DESCRIPTORS * size)
         members = (_ProcessRank(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
-        return _WorkerProcesses(members, fn, self._prepare)
+        return _WorkerProcesses(members, divide_device_slot(fn, size, attrgetter("rank")), self._prepare)
 
     def _run_one_rank(self, rank: int, handle: ShardHandle, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         return _WorkerProcesses([_ProcessRank(rank, rank + 1, handle, self._driver_host)], fn, self._prepare)

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import TypeVar
 
+from sparkdl._base.devices import divide_device_slot
 from sparkdl.backends import base
 from sparkdl.comm import Transport, TransportOptions, in_process_group
 from sparkdl.comm.rendezvous import AllGather
@@ -115,6 +117,7 @@ class LocalBackend:
         Returns:
             The combined result of all shards.
         """
+        fn = divide_device_slot(fn, len(shards.handles), attrgetter("part"))
         if self.threads == 1 or len(shards.handles) == 1:
             return functools.reduce(plus, map(fn, shards.handles))
         with _pools as pools:
@@ -160,7 +163,7 @@ class LocalBackend:
         Returns:
             An object with which to wait for the workers or cancel them.
         """
-        return _WorkerThreads(shards.handles, fn)
+        return _WorkerThreads(shards.handles, divide_device_slot(fn, len(shards.handles), attrgetter("rank")))
 
     def open_worker_launcher(self) -> AbstractContextManager[base._WorkerLauncher]:
         def start_worker(start: base.WorkerStart, fn: Callable[[ShardHandle | None], None]) -> base.LaunchHandle:

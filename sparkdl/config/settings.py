@@ -38,6 +38,7 @@ IGNORED_ON_RESUME = {
     "data.task",
     "data.unlabelled",
     "training.dashboard",
+    "training.device",
     "training.epochs",  # checked separately, because it may increase
     "training.on_nonfinite",
     "training.profile",

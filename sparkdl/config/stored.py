@@ -34,6 +34,7 @@ def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
         with suppress(ConfigError):
             section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))
             table[name] = _add_missing(table.get(name, {}), SCHEMA.dump(section, key.kind))
+    table.get("training", {}).pop("device", None)  # a run may continue on another
     return dict(json.loads(json.dumps(stringify_non_finite(table), default=str)))
 
 

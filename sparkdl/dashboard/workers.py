@@ -67,6 +67,7 @@ class WorkerTimeline:
             recent, total: Seconds per activity, in the recent time window and overall.
             steady: Whether the recent window excludes warm-up and is long enough to diagnose.
             cpu: CPU seconds in the recent window.
+            devices: Each worker's `DeviceUsage`, only in a fit on a device.
             course: One digit per worker and time interval, from 0 (waiting) to 9 (busy).
             course_times: The bounds of those intervals, in seconds since `began`.
         """
@@ -89,6 +90,7 @@ class WorkerTimeline:
             "cpu": _round_to_list(spent[:, CPU]),
             "sent_per_s": _round_to_list(spent[:, SENT] / elapsed, 0),
             "memory": _round_to_list(table.spent[:, MEMORY], 0),
+            **({"devices": [each and each._asdict() for each in table.devices]} if any(table.devices) else {}),
             "course": ["".join(map(str, row)) for row in digits.tolist()],
             "course_times": _round_to_list(np.array([snapshot.time - began for snapshot in self._timeline]), 1),
         }

@@ -16,6 +16,7 @@ from sparkdl.comm import TransportOptions
 from sparkdl.doctor import tasks as spark_tasks
 from sparkdl.doctor.checks import HostInfo, check_hosts, check_network
 from sparkdl.doctor.findings import CheckResult, Diagnosis
+from sparkdl.doctor.gpus import check_gpu_scheduling, check_gpus
 from sparkdl.doctor.host import inspect_host
 from sparkdl.doctor.installation import check_pyspark_installation
 from sparkdl.errors import ConfigError, SparkdlError
@@ -28,7 +29,7 @@ PREREQUISITES = ("Python", "packages", "sparkdl")  # checks that must pass befor
 def check_cluster_readiness(
     spark: SparkSession, workers: int = 0, network: TransportOptions | None = None
 ) -> Diagnosis:
-    """Check that a cluster is ready for training by running two short Spark jobs.
+    """Check that a cluster is ready for training by running two short Spark jobs, and a third if it has GPUs.
 
     Args:
         spark: A classic Spark session on the cluster.
@@ -45,6 +46,8 @@ def check_cluster_readiness(
         raise ConfigError("Cluster checks do not work over Spark Connect. Run `sparkdl submit doctor` on the cluster.")
     context, backend = spark.sparkContext, SparkBackend(spark)
     findings = [*check_pyspark_installation(), *_check_java_and_spark_versions(context)]
+    if hanging := check_gpu_scheduling(backend):
+        return Diagnosis((*findings, hanging))
     slots = spark_tasks.wait_for_slots(backend, workers)
     findings.append(CheckResult("dynamic allocation", "ok", "on" if slots.dynamic else "off"))
     if slots.dynamic:  # executors start on demand
@@ -60,6 +63,7 @@ def check_cluster_readiness(
         if all(finding.status != "error" or finding.check not in PREREQUISITES for finding in host_results):
             options = select_interface_toward_driver(network or TransportOptions(), backend.driver_host)
             findings += _run_network_checks(context, tasks, options)
+            findings += check_gpus(context, backend, available)
     return Diagnosis(tuple(findings))
 
 

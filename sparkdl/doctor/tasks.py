@@ -31,7 +31,12 @@ START_TIMEOUT_S = 30.0  # for executors to register
 
 
 def run_in_spark_tasks[T](
-    context: SparkContext, fn: Callable[[Iterable[int]], Iterator[T]], count: int, *, barrier: bool = False
+    context: SparkContext,
+    fn: Callable[[Iterable[int]], Iterator[T]],
+    count: int,
+    *,
+    barrier: bool = False,
+    profile: Any = None,
 ) -> list[T]:
     """Run `fn` in `count` Spark tasks and collect what it yields.
 
@@ -41,6 +46,7 @@ def run_in_spark_tasks[T](
     jobs, timed_out = SparkJobTracker(context), threading.Event()
     numbers: Any = context.parallelize(range(count), count)
     job = (numbers.barrier() if barrier else numbers).mapPartitions(fn)
+    job = job if profile is None else job.withResources(profile)
 
     def cancel_on_timeout() -> None:
         timed_out.set()

@@ -20,6 +20,7 @@ from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.backends import Backend
+from sparkdl.backends.spark.gpus import check_gpu_settings
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data.io.warnings import warn_once
@@ -204,9 +205,12 @@ def fit(
     if isinstance(valid, float):
         raise ConfigError(f'valid must be a validation set; got {valid}. Write spec={{"valid_fraction": {valid}}}.')
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
+    training = resolve_training_options(training, device=device)
     optimizer = merge_learning_rate(optimizer, lr)
 
-    source, weights = bind_weights(open_source(data), weights, label, features)
+    source = open_source(data)
+    check_gpu_settings(source.spark, training.device)
+    source, weights = bind_weights(source, weights, label, features)
 
     net = identify_base_model(net, weights)
     columns = {"label": label, "features": features, "task": task}
@@ -217,8 +221,7 @@ def fit(
     training = keep_recipe(training, optimizer, weights) if call.keeps_recipe else training
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(call.net, given)
-    training = resolve_training_options(converted["training"], effort, device)
-    rules = converted["optimizer"], converted["schedule"], training
+    rules = converted["optimizer"], converted["schedule"], resolve_training_options(converted["training"], effort)
     return run_fit(
         call,
         FitSettings(call.net, call.loss, *rules, metrics, resolve_callbacks(callbacks), scale_lr),
@@ -251,6 +254,7 @@ def run_fit(
     """
     spec = call.spec
     source = open_source(call.data, spec)
+    check_gpu_settings(source.spark, settings.training.device)
     valid = None if call.valid is None else open_source(call.valid, spec)
     options["knows_task"] = bool(call.hints.profiles)
     network = title_network(settings.net)

@@ -62,7 +62,8 @@ def fit_from_config(
     }
     spec = resolve_spec(arguments.pop("spec", spec))
     settings = replace(settings, **{f.name: arguments.pop(f.name) for f in fields(settings) if f.name in arguments})
-    settings = replace(settings, training=resolve_training_options(settings.training, arguments.pop("effort", None)))
+    training = resolve_training_options(settings.training, arguments.pop("effort", None), arguments.pop("device", None))
+    settings = replace(settings, training=training)
     valid = arguments.pop("valid", valid)
     call = Call(open_source(rows), settings.net, spec, settings.loss, hints, [configured], valid=valid)
     return run_fit(call, settings, source=source, **arguments)

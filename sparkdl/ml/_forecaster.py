@@ -37,7 +37,7 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
     Args:
         **params: `seriesCol` or `seriesCols`, `timeCol`, `labelCol`, `horizon`, `staticCols`, `futureCols`,
             `frequency`, `aggregate`, `lostDays`, `season`, `window` and `minCategoryCount` as in `sparkdl.TimeSeries`,
-            and `quantiles`, `withMean`, `predictionCol`, `maxIter`, `seed`, `numWorkers` and `initialModel`.
+            and `quantiles`, `withMean`, `predictionCol`, `maxIter`, `seed`, `numWorkers`, `device` and `initialModel`.
             `explainParams` describes them. `horizon` is required.
 
     Raises:

@@ -21,6 +21,7 @@ class HistoryEstimator(HasSeed, SetParamsMixin):
 
     maxIter = NetworkParams.maxIter
     numWorkers = NetworkParams.numWorkers
+    device = FitParams.device
     initialModel = FitParams.initialModel
 
     def setParams(self, **params: Any) -> Self:
@@ -49,7 +50,7 @@ class HistoryEstimator(HasSeed, SetParamsMixin):
             training["epochs"] = values["maxIter"]
         with initial_model_as_path(values.get("initialModel")) as weights:
             options = {"training": training, "weights": weights, "workers": values.get("numWorkers", 0)}
-            return fit(dataset, network, spec, callbacks=[stopwatch], **options)
+            return fit(dataset, network, spec, callbacks=[stopwatch], device=values.get("device"), **options)
 
     def _summarize(self, trained: TrainedModel, stopwatch: Stopwatch) -> TrainingSummary:
         stopwatch.start_phase("")

@@ -80,7 +80,8 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
 
     Args:
         **params: `userCol`, `itemCol`, `ratingCol`, `predictionCol`, `coldStartStrategy`, `rank`, `maxIter` and `seed`
-            as in ALS, and `timeCol`, `repeats`, `excludeSeen`, `approximate`, `numWorkers` and `initialModel`.
+            as in ALS, and `timeCol`, `repeats`, `excludeSeen`, `approximate`, `numWorkers`, `device` and
+            `initialModel`.
             `explainParams` describes them. Arguments for ALS's solver, such as `regParam` and `alpha`, are ignored with
             a warning.
 

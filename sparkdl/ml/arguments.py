@@ -51,7 +51,7 @@ IMAGE_FIELDS = {"height", "width", "nChannels", "data"}
 COLUMN_PARAMS = {"label": "labelCol", "weight": "weightCol", "valid_column": "validationIndicatorCol"}
 ONE_VS_REST_LABEL = "mc2b$"  # the prefix of the binary label column that OneVsRest makes
 SEED_MODULUS = 2**63  # Spark allows negative seeds
-TRAINING_PARAMS = {"epochs": "maxIter", "batch_size": "batchSize", "effort": "effort"}
+TRAINING_PARAMS = {"epochs": "maxIter", "batch_size": "batchSize", "effort": "effort", "device": "device"}
 LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 
 

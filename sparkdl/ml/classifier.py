@@ -12,6 +12,7 @@ from pyspark.ml.linalg import DenseVector, Vector
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 
+from sparkdl._base.devices import Device
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.spark.columns import quote_column
@@ -103,6 +104,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         blockSize: Accepted for compatibility with MLlib, and ignored.
         indexByLabel: Whether `probability[k]` belongs to integer label k, as Spark's evaluators assume.
         effort: On a small table, "fast" trains one network, "default" five, and "best" selects 12 by cross-validation.
+        device: "cuda" trains on the GPUs that Spark assigns, "cpu" with NumPy, and "auto" on GPUs if that pays.
         attributionsCol: Output column that maps each feature to its attribution. See `TrainedModel.explain`.
         attributionTarget: The class, tag, label column or quantile that the attributions explain.
         topK: Add the columns `topLabels` and `topProbabilities` with this many entries, best first.
@@ -150,6 +152,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         tol: float | None = None,
         blockSize: int | None = None,
         effort: Effort | None = None,
+        device: Device | None = None,
         attributionsCol: str | None = None,
         attributionTarget: str | float | None = None,
         indexByLabel: bool = True,

@@ -9,6 +9,8 @@ from typing import Any, Self, get_args
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
 
+from sparkdl._base.devices import Device, parse_device
+from sparkdl._base.fields import check_choice
 from sparkdl._base.typing import Shape
 from sparkdl.config.choices import ModelConfig
 from sparkdl.errors import InvalidValueError
@@ -103,6 +105,11 @@ def _validate_effort(value: Any) -> str:
     return str(value)
 
 
+def _validate_device(value: Any) -> str:
+    check_choice("Estimator", "device", device := parse_device(value), get_args(Device))
+    return str(device)
+
+
 def _convert_pathlike_to_str(value: Any) -> Any:
     return os.fspath(value) if isinstance(value, os.PathLike) else value
 
@@ -188,6 +195,7 @@ class FitParams(Params):
         'networks for a small table: "fast" (1), "default" (5) or "best" (12, selected by cross-validation)',
         _validate_effort,
     )
+    device = declare_param("device", '"cuda" trains on GPUs, "cpu" without, and "auto" decides', _validate_device)
     callbacks = _declare_object("callbacks", "a list of callbacks, as objects or dicts")
     initialModel = declare_param(
         "initialModel",

@@ -9,6 +9,7 @@ from typing import Any
 from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
 
+from sparkdl._base.devices import Device
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler
@@ -73,6 +74,7 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         tol: float | None = None,
         blockSize: int | None = None,
         effort: Effort | None = None,
+        device: Device | None = None,
         attributionsCol: str | None = None,
         attributionTarget: str | float | None = None,
     ) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from sparkdl._base.devices import uses_torch
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import USER, Decision
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
@@ -24,6 +27,8 @@ from sparkdl.fitting.shards.dataset import explain_preparation, prepare_spec, re
 from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import FitSpec
+
+log = logging.getLogger(__name__)
 
 
 def build_benchmark_fit_spec(config: Config, data: Any = None) -> FitSpec:
@@ -72,6 +77,9 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     if config.data.valid is not None:
         spec = replace(spec, valid_fraction=0.0)
     settings = build_fit_settings(config)
+    if uses_torch(settings.training.device):
+        inform(log, 'the plan describes CPUs, although training.device is "%s"', settings.training.device)
+    settings = replace(settings, training=replace(settings.training, device="cpu"))
     request = resolve_arguments(
         source,
         spec,

@@ -100,6 +100,14 @@ def prefer_executors[T](rdd: RDD[T], names: Sequence[str], executors: Mapping[st
     return RDD(anchors.toJavaRDD().zip(rdd._jrdd).values(), rdd.context, rdd._jrdd_deserializer)
 
 
+def apply_profile[T](rdd: RDD[T], profile: Any | None) -> RDD[T]:
+    """Return the same partitions for a stage with a resource profile, if there is one.
+
+    A profile on a Python transformation would give each later one of the stage a Python worker of its own.
+    """
+    return rdd if profile is None else rdd.context.union([rdd]).withResources(profile)
+
+
 def visit_executors(context: SparkContext, executors: Mapping[str, Executor], fn: Callable[[], None]) -> set[str]:
     """Try to call `fn` on each of these executors. Return the ids of those on which the calls ran."""
     calls = context.parallelize(range(len(executors)), len(executors)).map(lambda _: fn()).cache()

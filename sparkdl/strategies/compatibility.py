@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
+from sparkdl._base.devices import uses_torch
 from sparkdl._base.logs import question
 from sparkdl._base.omissions import apply_default
 from sparkdl.comm.compress import Uncompressed
@@ -91,6 +92,7 @@ def _uses_dropout_or_batch_norm(layer: object) -> bool:
 
 
 VIRTUAL = Option("virtual_workers", lambda s: s.training.virtual_workers)
+_DEVICE = Option('device="cuda" or "torch:cpu"', lambda s: uses_torch(s.training.device))
 _MICROBATCH = Option("microbatch_size", lambda s: s.training.microbatch_size)
 SPARSE = Option('embedding_updates="sparse"', lambda s: s.training.embedding_updates == "sparse")
 DENSE = Option('embedding_updates="dense"', lambda s: s.training.embedding_updates == "dense")
@@ -132,6 +134,8 @@ _NO_SHARED_WEIGHTS = "the workers do not hold one model after every update"
 CONFLICTS = (
     Conflict(None, VIRTUAL, (SPARSE,), "virtual workers sum dense gradients"),
     Conflict(None, LAYERWISE, (SPARSE,), _TENSOR_NORM),
+    Conflict(None, _DEVICE, (VIRTUAL,), "the rounding of a GPU's kernels depends on how the rows are divided"),
+    Conflict(None, _DEVICE, (Option("int8", lambda s: s.training.int8),), "the int8 kernels are written for CPUs"),
     Conflict(
         "AllReduce",
         VIRTUAL,
@@ -224,6 +228,7 @@ CONFLICTS = (
         "backup workers drop the slowest gradients of a synchronous update on the servers",
     ),
     Conflict("ModelParallel", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("ModelParallel", None, (_DEVICE,), "the stages run their layers in NumPy"),
     Conflict("ModelParallel", None, (SPARSE,), "each stage runs the optimizer on all of its parameters"),
     Conflict("ModelParallel", None, (_MICROBATCH,), "strategy.microbatches divides the minibatch"),
     Conflict("ModelParallel", None, (DISTILLATION,), "the last stage does not have the teacher's inputs"),

@@ -9,13 +9,14 @@ from functools import cached_property
 from typing import Any, Literal, cast
 
 from sparkdl._base.codec.schema import ClassRegistry, Schema
-from sparkdl._base.devices import Device
+from sparkdl._base.devices import Device, parse_device
 from sparkdl._base.fields import (
     COUNT,
     FRACTION,
     POSITIVE,
     Interval,
     OverridableDefaultInt,
+    OverridableDefaultStr,
     check_choice,
     check_fields,
 )
@@ -107,6 +108,7 @@ class Training:
         precision: "bfloat16" rounds the operands of matrix products to that type, which some CPUs multiply faster.
             Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
             "auto" trains in bfloat16 if all workers measure a gain, and scores in bfloat16 on processors with AMX.
+            If it is omitted, GPUs train in bfloat16 where their own check allows it, and the model scores in float32.
         int8: Whether large frozen dense matrices, such as the base weights under LoRA, multiply in int8 during the fit.
             The trained model keeps its float weights. By default, only a pretrained model that is the network does so,
             and only if a check of the gradient finds it safe.
@@ -115,7 +117,8 @@ class Training:
         recipe: Whether the omitted settings follow the recipe of deep networks: scaled inputs, Muon, a decaying rate,
             augmentation and validation. By default, the zoo's networks follow it from random weights, unless the
             optimizer or the schedule is set. The "tabular" model and fine-tuned encoders have their own recipes.
-        device: "cuda" trains on GPUs with PyTorch, and "cpu" with NumPy. "torch:cpu" runs the code for GPUs on a CPU.
+        device: "cuda" trains on GPUs with PyTorch, and "cpu" with NumPy. "auto" takes the GPUs that Spark assigns or
+            the host has, if the fit is large enough to repay starting them. "torch:cpu" runs the GPU code on a CPU.
 
     Raises:
         ValueError: If a value is out of range, or bfloat16 is combined with float64.
@@ -143,7 +146,7 @@ class Training:
     ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
     verify_import: bool = field(default=True, kw_only=True)
-    precision: Precision = field(default="float32", kw_only=True)
+    precision: Precision = field(default=cast(Precision, OverridableDefaultStr("float32")), kw_only=True)
     int8: bool | None = field(default=None, kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
     recipe: bool | None = field(default=None, kw_only=True)
@@ -151,6 +154,7 @@ class Training:
     _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "device", parse_device(self.device))
         check_fields(self)
         if isinstance(cast(object, self.clip), Mapping):  # as `asdict` leaves it
             object.__setattr__(self, "clip", _SCHEMA.convert_argument(Clip, self.clip, "clip"))
@@ -248,6 +252,8 @@ class FitSpec:
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
+        if self.training.device == "auto":  # until the planner chooses GPUs
+            object.__setattr__(self, "training", replace(self.training, device="cpu"))
         if self.model.precision != self.training.precision:
             object.__setattr__(self, "model", replace(self.model, precision=self.training.precision))
         if getattr(self.model.loss, "is_sum", False):

@@ -79,7 +79,7 @@ class TrainingLoop:
         self.profile = Profile("driver") if task.training.profile else None
         self._last_step_updates = 1
         self._last_reported_step = -1
-        self._checks_bfloat16 = task.training.precision == "bfloat16"
+        self._checks_bfloat16 = task.training.precision == "bfloat16" and task.training.device == "cpu"
         run.epochs = task.training.epochs
         run.steps_per_epoch = task.steps_per_epoch
         run.figures = self._list_history_columns()

@@ -95,7 +95,7 @@ def distill(
         strategy: The distributed training strategy.
         workers: Number of workers. 0 chooses automatically.
         backend: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
-        **settings: Further arguments of `fit`: loss, optimizer, schedule, metrics, callbacks and scale_lr.
+        **settings: Further arguments of `fit`: loss, optimizer, schedule, metrics, callbacks, scale_lr and device.
 
     Returns:
         The student, with the validation metrics and sizes of both models.
@@ -110,7 +110,7 @@ def distill(
     teacher, data = bind_columns(teacher, data)
     mentor = Teacher(teacher.model, teacher.params, temperature, soft)
     loss = unwrap_loss(teacher.model.loss)
-    training = resolve_training_options(training, settings.pop("effort", None))
+    training = resolve_training_options(training, settings.pop("effort", None), settings.pop("device", None))
     training = replace(training, dtype=teacher.data.spec.dtype, effort="default")  # the student is one network
     fit_settings = FitSettings(net, training=training, **{"loss": loss, **settings})
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}

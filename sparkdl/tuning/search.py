@@ -31,6 +31,7 @@ from sparkdl.api.specs import resolve_spec
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
+from sparkdl.backends.spark.gpus import check_gpu_settings
 from sparkdl.comm import TransportOptions
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config.choices import ModelConfig
@@ -70,6 +71,7 @@ from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.train.config import Training
 from sparkdl.train.interrupt import OnInterrupt, propagate_stop, stop_on_interrupt
 from sparkdl.tuning._arguments import resolve_search
+from sparkdl.tuning._devices import DeviceQueue
 from sparkdl.tuning._limits import OVER_LIMIT, SizeLimits
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
@@ -146,8 +148,8 @@ def search(
         weights: Model directory, or safetensors, .pt or .pth file, with initial weights for every trial.
         freeze: Glob patterns of parameters that are not trained.
         on_trial: Called with a `TrialRecord` whenever a trial ends or pauses. By default, progress is printed.
-        **settings: Further arguments of `fit`: loss, optimizer, schedule, training, strategy, metrics, callbacks and
-            scale_lr.
+        **settings: Further arguments of `fit`: loss, optimizer, schedule, training, device, strategy, metrics,
+            callbacks and scale_lr.
 
     Returns:
         The ranked trials and the best model.
@@ -267,6 +269,7 @@ def run_search(
         TrainingError: If all trials fail or exceed a limit.
     """
     source = open_source(data, settings.data)
+    check_gpu_settings(source.spark, settings.training.settings.device)
     with source.supervise() as stop, ExitStack() as signals, ExitStack() as stack:
         warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         if isinstance(model := settings.model, ModelConfig):
@@ -292,11 +295,12 @@ def run_search(
         info = _prepare_data(trials)
         journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)
+        devices = DeviceQueue(slots, backend, tune)
         run = TrialScheduler(
             journal,
             tune.sampler.begin(trials.build_search_problem()),
             slots,
-            lambda trial: slots.run_trial(
+            lambda trial: devices.run_trial(
                 *trials.build_training_job(trial, journal.load_trial_checkpoint(trial.source))
             ),
             partial(_serialize_trial_weights_and_history, trials),

@@ -100,11 +100,11 @@ class TrialSettings:
             metrics: Metrics to report in addition to the loss.
             callbacks: Training callbacks to run in every trial.
             scale_lr: Whether to multiply the learning rate by the number of workers.
-            **rules: `optimizer` and `schedule`, each as an object, name or dict, and `effort`.
+            **rules: `optimizer` and `schedule`, each as an object, name or dict, `effort` and `device`.
         """
         model: Any = Sequential(net) if isinstance(net, list) else net
         model = ModelConfig(net.name, args=net.args) if isinstance(net, Preset) else resolve_component("model", model)
-        hyperparameters = resolve_training_options(training, rules.pop("effort", None))
+        hyperparameters = resolve_training_options(training, rules.pop("effort", None), rules.pop("device", None))
         if unknown := rules.keys() - UNNAMED.keys():
             raise InvalidTypeError(f"A search takes no argument {min(unknown)!r}. Remove it, or check its spelling.")
         # A task with its own network stands for another task, with another loss, if the user brings a network.

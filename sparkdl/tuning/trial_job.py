@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from sparkdl._base.devices import DeviceSlot, get_device_slot, use_device_slot
 from sparkdl._base.security import Security, get_security, inherit_security
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
@@ -86,6 +87,7 @@ class TrialJob:
         frozen: Glob patterns of parameters that are not trained.
         timeout_s: Time in seconds after which the trial fails.
         is_small: Whether the trial uses NumPy, as a fit of its size does.
+        device_slot: The trial's place among those that run on devices at once.
     """
 
     task: FitSpec
@@ -100,6 +102,7 @@ class TrialJob:
     frozen: tuple[str, ...] = ()
     timeout_s: float = math.inf
     is_small: bool = field(default=False, kw_only=True)
+    device_slot: DeviceSlot | None = field(default=None, kw_only=True)
     _security: Security = field(default_factory=get_security, kw_only=True)  # the driver's
 
     @property
@@ -142,7 +145,7 @@ class TrialJob:
             *stoppers,
         ]
         writer = saved if self.resumable else None
-        with use_numpy_if(self.is_small):
+        with use_numpy_if(self.is_small), use_device_slot(get_device_slot() or self.device_slot):
             model = train_on_shards(task, run, self.strategy, shards, backend, all_callbacks, writer)
         values = model.history[self.monitor]
         score, best = _find_best_epoch(values, self.monitor, self.mode)

@@ -38,6 +38,7 @@ from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.plan.training_plan import FitPlan, plan_training
 from sparkdl.fitting.plan.workers import describe_cluster
 from sparkdl.fitting.recipes.selection import choose_recipe
+from sparkdl.fitting.run.devices import release_device
 from sparkdl.fitting.run.execution import Outcome, finish
 from sparkdl.fitting.run.finishing import awaits_refit
 from sparkdl.fitting.run.refit import combine_stages, refit_on_all_rows
@@ -275,7 +276,7 @@ class TrialFactory:
         model = separate_rows(spec.model.without_initial_values(), spec)
         info = drop_fine_tuned_encoder_weights(spec.info)
         trained = TrainedModel(model, params, info, spec.metrics.metrics, history, updates=updates, saved_epoch=best)
-        return replace(trained, _module=plan.module)
+        return release_device(replace(trained, _module=plan.module).with_precision(plan.scoring_precision))
 
     def build_search_problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""

@@ -317,7 +317,8 @@ class Schema:
                 continue
             try:
                 data = self.dump(value, key.kind)
-                if default is MISSING or data != self.dump(default, key.kind):
+                is_set = is_omitted(default) and not is_omitted(value)
+                if default is MISSING or is_set or data != self.dump(default, key.kind):
                     table[name] = data
             except NotSerializableError as e:
                 raise NotSerializableError(f"{type(obj).__name__}.{name}: {e}") from None

@@ -13,19 +13,22 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 from pyspark.sql import SparkSession
 
+from sparkdl._base.devices import Device, divide_device_slot, get_device_slot, has_gpu_driver
 from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.backends.base import ARRIVAL_S, AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
+from sparkdl.backends.gpus import Gpus, try_device
 from sparkdl.backends.spark.allocation import takes_whole_hosts
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
+from sparkdl.backends.spark.gpus import GpuSettings
 from sparkdl.backends.spark.partial_sums import (
     Gap,
     Plus,
@@ -43,11 +46,11 @@ from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.materialize import SparkShards
-from sparkdl.errors import TrainingError
+from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.spark import waits
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.spark.jobs import EXECUTOR_ADVICE
-from sparkdl.spark.session import use_driver_python
+from sparkdl.spark.session import get_partition_index, use_driver_python
 from sparkdl.spark.slots import count_requested_slots
 from sparkdl.spark.waits import WaitMonitor
 from sparkdl.storage.files import Files
@@ -64,6 +67,28 @@ POLL_S = 0.5
 _settled: dict[str, tuple[int, float]] = {}  # by application, its slots and the seconds waited in vain for more
 
 
+class GpuRequest(NamedTuple):
+    """How the tasks of a job get their devices.
+
+    Attributes:
+        share: The fraction of a GPU that Spark assigns to each task, or None if it assigns none.
+        profile: The job's resource profile, or None for the default.
+        executor_slots: How many tasks an executor runs at once under that profile, or 0 without one.
+    """
+
+    share: float | None = None
+    profile: Any = None
+    executor_slots: int = 0
+
+    def bind[A, R](self, fn: Callable[[A], R], tasks: int) -> Callable[[A], R]:
+        """Return the function that each of the job's `tasks` runs."""
+        return divide_device_slot(fn, tasks, _get_task_rank, self.share)
+
+
+def _get_task_rank(_: object) -> int:
+    return get_partition_index()
+
+
 class BaseSparkBackend(ABC):
     """Base class of backends that run Spark jobs over training data shards, retrying after data loss or a hang."""
 
@@ -71,6 +96,9 @@ class BaseSparkBackend(ABC):
         self._spark = spark
         self._missed_shard = False  # once a task has failed to find its shard, data locality is not relied on
         self._retained = defaultdict[int, list[RetainedArrays]](list)  # by thread, since trials share a backend
+        self._gpus: dict[Device, Gpus | str] = {}
+        self._gpu_count = 0
+        self._profiles: dict[int, Any] = {}  # by the number of tasks on a GPU
         use_driver_python(spark)
         read_security(spark)  # from now on, `get_security` also knows a Spark Connect session
 
@@ -108,6 +136,52 @@ class BaseSparkBackend(ABC):
     @abstractmethod
     def count_resource_slots(self) -> float:
         """Return how many tasks an executor's custom resources, such as GPUs, allow. Infinity if tasks need none."""
+
+    @cached_property
+    def gpu_settings(self) -> GpuSettings:
+        """The application's settings for GPUs."""
+        return GpuSettings.read(self._spark)
+
+    @property
+    def may_have_gpus(self) -> bool:
+        """Whether Spark assigns GPUs, or runs its tasks on this host and the host has one."""
+        return self.gpu_settings.assigns_gpus or (self.gpu_settings.is_local and has_gpu_driver())
+
+    def find_gpus(self, setting: Device) -> Gpus:
+        """Count the GPUs, and try one of them in a task. Raise ConfigError with the cause if it cannot be used."""
+        settings = self.gpu_settings
+        if setting not in self._gpus:
+            with translate_spark_errors():
+                (self._gpus[setting],) = self.run_tasks(partial(try_device, setting), 1, "sparkdl: trying a GPU")
+        if isinstance(found := self._gpus[setting], str):
+            raise ConfigError(found)
+        if not settings.assigns_gpus:
+            return found
+        return found._replace(total=self._gpu_count or self.count_gpus(), are_slots=settings.task_gpus >= 1)
+
+    def count_gpus(self) -> int:
+        """Count the GPUs that tasks can use at once, if Spark assigns any."""
+        slots = self.slots()
+        self._gpu_count = self.gpu_settings.count_gpus(slots.default or slots.tasks or 0, self._count_executor_slots())
+        return self._gpu_count
+
+    def _count_executor_slots(self) -> int:
+        """Return the task slots of the largest executor, or 0 if that is unknown."""
+        return 0
+
+    def request_gpus(self, tasks: int, *, recounts: bool = False) -> GpuRequest:
+        """Spread a job's `tasks` over the GPUs, if this thread runs a fit on a device.
+
+        With `recounts`, the GPUs are counted again, because tasks that must all run at once cannot wait for a lost one.
+        """
+        if (slot := get_device_slot()) is None or not (settings := self.gpu_settings).assigns_gpus:
+            return GpuRequest()
+        gpus = self.count_gpus() if recounts or not self._gpu_count else self._gpu_count
+        if (sharers := settings.count_tasks_per_gpu(tasks * slot.workers, gpus)) is None:
+            return GpuRequest(float(min(1, settings.task_gpus)))
+        if sharers not in self._profiles:
+            self._profiles[sharers] = settings.build_profile(sharers)
+        return GpuRequest(1 / sharers, self._profiles[sharers], sharers * settings.executor_gpus)
 
     def wait_for_slots(
         self, workers: int = 0, limit_s: float | None = None, *, timeout_s: float = ARRIVAL_S

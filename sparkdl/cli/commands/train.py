@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
+from sparkdl._base.devices import Device
 from sparkdl._base.logs import question
 from sparkdl._base.text import match_name
 from sparkdl.cli import job
@@ -71,6 +72,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--effort", choices=get_args(Effort), help="on a small table: 1 network, 5, or 12 selected ones"
     )
+    parser.add_argument("--device", choices=get_args(Device), help="train on GPUs (cuda), or only if that pays (auto)")
     parser.add_argument("--overwrite", action="store_true", help="replace an existing model, metrics and history")
     parser.add_argument("--profile", action="store_true", help="print the time spent per phase and layer")
     parser.add_argument("--contamination", type=float, metavar="SHARE", help="share of rows that --task anomaly flags")
@@ -92,6 +94,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     values = {key: getattr(args, name) for name, key in CONFIG_KEYS.items()}
     values |= {"data.format": args.format, "output.overwrite": args.overwrite, "training.profile": args.profile}
     values |= {"model.contamination": args.contamination, "training.effort": args.effort}
+    values |= {"training.device": args.device}
     values = {key: value for key, value in values.items() if value}
     values |= args.histories
     values |= {f"data.options.{key}": value for key, value in args.option.items()}

@@ -11,6 +11,17 @@ function describeKernels(statuses) {
   return slow ? `Kernels: NumPy fallback on ${slow} of ${reported.length} workers` : "Kernels: compiled";
 }
 
+/** Name the workers' device, with the memory of the fullest one and the share of time spent waiting for data. */
+function describeDevices(workers) {
+  const devices = (workers?.devices || []).filter(Boolean).sort((a, b) => b.used_bytes - a.used_bytes);
+  if (!devices.length) return "";
+  const { name, precision, used_bytes: used, total_bytes: total } = devices[0];
+  const sum = (values) => values.reduce((a, b) => a + b, 0);
+  const waiting = Math.round((100 * sum(workers.total.data)) / Math.max(sum(Object.values(workers.total).flat()), 1e-9));
+  const memory = total ? `, ${(used / 1e9).toFixed(1)} of ${Math.round(total / 1e9)} GB` : "";
+  return `Device: ${name} in ${precision}${memory}, waits for data ${waiting} % of the time`;
+}
+
 /** The size of the finished model, or until then of the network in training. */
 const countParameters = (fit) => (fit.parameters ?? fit.about?.parameters)?.toLocaleString("en");
 
@@ -21,7 +32,7 @@ function describeFit(fit) {
   const { label, classes } = about.data;
   const task = about.data.task ? capitalize(about.data.task) : `${classes.length ? "Classification" : "Regression"} of column “${label}”`;
   const size = `${countParameters(fit)} parameters${networks > 1 ? ` in ${networks} networks` : ""}`;
-  return [name !== label && name, task, network !== name && network, size, describeKernels(kernels)].filter(Boolean).join(" · ");
+  return [name !== label && name, task, network !== name && network, size, describeDevices(fit.workers) || describeKernels(kernels)].filter(Boolean).join(" · ");
 }
 
 /** The metrics of the saved model, or of the latest epoch while there is none. */

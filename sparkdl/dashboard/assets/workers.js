@@ -4,6 +4,8 @@ const KINDS = ["compute", "data", "communication", "waiting"];
 const FEW = 16; // with more workers, only the busiest are listed at first
 const bytes = (value) => (value >= 1e9 ? `${(value / 1e9).toFixed(1)} GB` : value >= 1e5 ? `${(value / 1e6).toFixed(value < 1e7 ? 1 : 0)} MB` : `${Math.round(value / 1e3)} kB`);
 
+const describeRankDevice = (device) => (device ? `, ${device.address ? `GPU ${device.address}` : device.name}${device.used_bytes ? ` (${bytes(device.used_bytes)})` : ""}` : "");
+
 /** Return {rank, busy seconds} for all workers, busiest first. */
 function byWork(spent) {
   return spent.data.map((seconds, rank) => ({ rank, busy: seconds + spent.compute[rank] })).sort((a, b) => b.busy - a.busy);
@@ -22,7 +24,7 @@ function workersPanel() {
     const parts = KINDS.map((kind) => h("i", { class: kind, style: `width:${((100 * seconds[kind]) / scale).toFixed(2)}%` }));
     return h("tr", { class: mark ? "slowest" : "", title: text },
       h("th", { scope: "row" }, String(rank), mark ? h("span", { class: "flag" }, "slowest") : ""),
-      h("td", { class: "place" }, workers.places[rank]),
+      h("td", { class: "place" }, workers.places[rank], describeRankDevice(workers.devices?.[rank])),
       h("td", { class: "spent" }, h("div", { class: "stack", role: "img", "aria-label": text }, parts)),
       h("td", {}, formatNumber(Number((workers.cpu[rank] / workers.recent_s).toFixed(2)))),
       h("td", {}, workers.memory[rank] ? bytes(workers.memory[rank]) : "–"),

@@ -49,7 +49,7 @@ def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
     count = training.virtual_workers or math.ceil(batch_size / rows)
     grouped = replace(training, batch_size=batch_size, virtual_workers=count)
     check_groups(grouped, loss)
-    is_rejected = any(find_conflicts(TrainingSetup(strategy, Training(virtual_workers=count))))
+    is_rejected = any(find_conflicts(TrainingSetup(strategy, Training(virtual_workers=count, device=training.device))))
     if is_rejected and training.virtual_workers is None and not traits.is_full_batch:
         grouped = replace(grouped, virtual_workers=None, microbatch_size=math.ceil(SLACK * rows))
     try:

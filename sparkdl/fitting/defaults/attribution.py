@@ -26,7 +26,7 @@ from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task
 
-ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy")
+ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy", "device")
 COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
 IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # these follow from other settings
 

@@ -1,6 +1,6 @@
 """Deciding whether a fit balances each minibatch among the workers by token count.
 
-A fit is not balanced if it has batch normalization, a fine-tuned image encoder or a teacher for distillation.
+A fit is not balanced on a device, or if it has batch normalization, a fine-tuned image encoder or a teacher.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def has_large_batches(fit_spec: FitSpec) -> bool:
 def can_balance(fit_spec: FitSpec, strategy: Strategy | None) -> bool:
     """Return whether a fit can balance its minibatches among the workers by token count."""
     info = fit_spec.info
-    if info.lengths is None or not has_large_batches(fit_spec):
+    if info.lengths is None or not has_large_batches(fit_spec) or fit_spec.training.device != "cpu":
         return False
     if fit_spec.teacher is not None:  # each worker keeps the teacher's predictions for its own rows
         return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sparkdl.fitting.plan.training_plan import FitPlan
 from sparkdl.nn.small_jobs import SMALL_FIT_S, scale_limit
+from sparkdl.strategies.traits import get_traits
 from sparkdl.train.checkpoint.reader import Checkpoint
 
 USUAL_NETWORKS = 5  # a model with more bags must have smaller ones
@@ -12,8 +13,11 @@ USUAL_NETWORKS = 5  # a model with more bags must have smaller ones
 def is_small_fit(plan: FitPlan, checkpoint: Checkpoint | None = None) -> bool:
     """Return whether the fit is so small that it uses NumPy instead of compiled kernels.
 
-    A resumed run that began with compiled kernels keeps them.
+    A resumed run that began with compiled kernels keeps them. A fit on a device needs none, unless the driver updates
+    the weights of several workers.
     """
+    if plan.device is not None and (plan.workers == 1 or get_traits(plan.strategy).exchange != "driver"):
+        return True
     if checkpoint is not None and checkpoint.state["versions"].get("kernels") != "NumPy":
         return False
     model = plan.fit_spec.model

@@ -83,7 +83,7 @@ class _Footprint:
             "weights": int(itemsize * values),
             "gradients": int(itemsize * gradients * dense),
             "optimizer state": int(itemsize * states * vectors * trainable),
-            "activations": int(itemsize * activations),
+            "activations": 0 if training.device == "cuda" else int(itemsize * activations),
         }
 
     def _count_copies(self, driver: bool, workers: int, threads: bool) -> tuple[float, float, float]:
@@ -152,7 +152,8 @@ def check_training_memory(
     """
     demands = list(measure_demands(fit_spec, strategy, shards, backend, freeze, callbacks))
     rows = fit_spec.training.microbatch_size
-    while fit_spec.update_settings and rows and rows > 1 and not all(demand.has_headroom(rows) for demand in demands):
+    may_shrink = fit_spec.update_settings and fit_spec.training.device != "cuda"
+    while may_shrink and rows and rows > 1 and not all(demand.has_headroom(rows) for demand in demands):
         rows //= 2
     own_advice = get_task(fit_spec.info).memory_advice
     advice = own_advice or ADVICE

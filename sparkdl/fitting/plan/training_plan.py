@@ -10,7 +10,8 @@ from typing import Any
 
 from sparkdl._base.logs import inform, question
 from sparkdl._base.sources import DEFAULT, Decision, SettingSource
-from sparkdl.backends.base import count_hosts
+from sparkdl.backends.base import Backend, count_hosts
+from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, Placement
 from sparkdl.data.info import get_statistics
@@ -33,6 +34,8 @@ from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import MANY_ROWS
 from sparkdl.fitting.defaults.resuming import RuleValues
 from sparkdl.fitting.guesses.encodings import INFERRED
+from sparkdl.fitting.plan.device import SOURCE as DEVICE
+from sparkdl.fitting.plan.device import DevicePlan, adapt_to_device, plan_device
 from sparkdl.fitting.plan.hyperparameters import Departure, choose_hyperparameters, find_constraints
 from sparkdl.fitting.plan.int8 import check_int8
 from sparkdl.fitting.plan.resume import StartingPoint
@@ -86,6 +89,8 @@ class FitPlan:
         before_replicas: The `FitSpec` before its batch size was adapted to the replicas of local steps.
         depends_on_workers: Whether the network would train differently on more workers, beyond rounding and noise.
         quantized: The base weights in int8, if planning has computed them.
+        device: The GPUs and their workers, or None if the fit trains with NumPy.
+        scoring_precision: The precision of the trained model, which a GPU's default does not change.
     """
 
     fit_spec: FitSpec = field(repr=False)
@@ -106,6 +111,8 @@ class FitPlan:
     before_replicas: FitSpec | None = field(default=None, repr=False, kw_only=True)
     depends_on_workers: bool = field(default=False, repr=False, kw_only=True)
     quantized: FrozenParameters | None = field(default=None, repr=False, kw_only=True)
+    device: DevicePlan | None = field(default=None, repr=False, kw_only=True)
+    scoring_precision: Precision = field(default="float32", repr=False, kw_only=True)
 
     @property
     def workers(self) -> int:
@@ -157,6 +164,7 @@ class FitPlan:
             f"{spec.model.layout.num_trainable:,} parameters",
             f"{type(spec.optimizer).__name__} at rate {spec.optimizer.lr:.3g}",
             *self.finisher.describe(),
+            *([f"device: {self.device.gpus}"] if self.device else []),
             f"workers: {self.reason}",
         ]
         return "; ".join(parts)
@@ -178,7 +186,7 @@ def plan_training(given: FitRequest, dataset: Dataset) -> FitPlan:
     cluster = dataset.cluster
     if get_traits(cluster.strategy).count_replicas is not None:
         cluster = replace(cluster, hosts=count_hosts(dataset.backend))
-    plan = plan_for_data(request, dataset.shards.info, cluster, dataset.count_bytes(), dataset.start)
+    plan = plan_for_data(request, dataset.shards.info, cluster, dataset.count_bytes(), dataset.start, dataset.backend)
     is_open = dataset.start.options.checks_int8 and dataset.start.get_stored_values(dataset.shards.info) is None
     if plan.fit_spec.training.int8 and request.settings.training.int8 is None and is_open:
         plan = _confirm_int8(plan, dataset)
@@ -234,16 +242,34 @@ def _has_plain_checkpoint(module: Any, start: StartingPoint) -> bool:
 
 
 def plan_for_data(
-    request: FitRequest, info: DataInfo, cluster: Cluster, shard_bytes: int = 0, start: StartingPoint | None = None
+    request: FitRequest,
+    info: DataInfo,
+    cluster: Cluster,
+    shard_bytes: int = 0,
+    start: StartingPoint | None = None,
+    backend: Backend | None = None,
 ) -> FitPlan:
-    """Choose the hyperparameters for the data that `info` describes, and then the worker count."""
+    """Choose the hyperparameters for the data that `info` describes, the backend's device and the worker count."""
     start = start or StartingPoint({})
     settings = request.settings
     constraints = find_constraints(request, start, cluster.strategy)
     choice, rule_values, departures = choose_hyperparameters(request, info, cluster.strategy, start, constraints)
     choice = choice._replace(fit_spec=add_step_values(request.module, choice.fit_spec))
     workload = measure_workload(choice.fit_spec, request.freeze, shard_bytes, strategy=cluster.strategy)
-    wanted = choose_workers(cluster, choice.fit_spec, workload)
+    scoring_precision = choice.fit_spec.training.precision
+    if device := plan_device(request, choice.fit_spec, cluster, workload, backend):
+        cluster = device.cluster
+        workload = device.workload
+        choice = choice._replace(fit_spec=adapt_to_device(choice.fit_spec, settings.training, device))
+        # On a CPU, a checkpoint resumes with the rules' microbatches, but not with int8 that was never checked.
+        stored = replace(rule_values.fit_spec.training, int8=choice.fit_spec.training.int8)
+        rule_values = replace(rule_values, fit_spec=replace(rule_values.fit_spec, training=stored))
+    if settings.training.device != "cpu":
+        # A `FitSpec` reads "auto" as "cpu", for which no earlier rule is to be credited.
+        asked = Decision(DEVICE, {"training.device": settings.training.device})
+        chosen = Decision(DEVICE, {"training": choice.fit_spec.training})
+        choice = choice._replace(decisions=[*choice.decisions, asked, chosen])
+    wanted = device.workers if device else choose_workers(cluster, choice.fit_spec, workload)
     synchronous = choice.fit_spec
     actual = workload
     count_replicas = get_traits(cluster.strategy).count_replicas
@@ -261,7 +287,8 @@ def plan_for_data(
     strategy, workers, reason = protect_batch_norm(wanted, cluster, fit_spec, actual)
     placement = cluster.place(workers)
     fixed_by = constraints.batch_setting if info.train_rows > MANY_ROWS else None
-    warn_of_waste(cluster, fit_spec, actual, workers, fixed_by)
+    if device is None:
+        warn_of_waste(cluster, fit_spec, actual, workers, fixed_by)
     _warn_of_empty_virtual_workers(fit_spec.training)
     warn_of_few_negatives(fit_spec, strategy, len(placement.rank_by_partition))
     departures = [*departures, *_object_to_augmentation(fit_spec, info), *_explain_batches(synchronous, fit_spec)]
@@ -293,6 +320,8 @@ def plan_for_data(
         rule_values=rule_values,
         synchronous=synchronous if fit_spec.local_steps.batch_factor > 1 else None,
         before_replicas=synchronous,
+        device=device,
+        scoring_precision=scoring_precision,
     )
 
 

@@ -23,6 +23,7 @@ from sparkdl.fitting.plan.training_plan import FitPlan
 from sparkdl.fitting.recipes.base import Recipe
 from sparkdl.fitting.recipes.selection import describe_network
 from sparkdl.fitting.shards.dataset import Dataset
+from sparkdl.strategies.auto import format_workers
 from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.callbacks.progress import Progress, in_notebook
 from sparkdl.train.config import Training, parse_listen_address
@@ -91,7 +92,8 @@ class FitProgressDisplay:
         writes = not self._progress.quiet and (self._choices or threading.current_thread() is threading.main_thread())
         is_seen = writes or self._cell is not None
         example = recipe.format_example(plan.fit_spec, dataset.shards, dataset.backend) if is_seen else ""
-        notes = "\n".join(filter(None, [format_labels(plan.fit_spec.info), example]))
+        device = plan.device and f"device: {plan.device.gpus}, {format_workers(plan.workers)}"
+        notes = "\n".join(filter(None, [format_labels(plan.fit_spec.info), example, device]))
         if self._cell is not None:
             settings = format_rows(plan.describe_settings(), MAX_VALUE_CHARS)
             self._cell.show_settings(str(plan), settings)

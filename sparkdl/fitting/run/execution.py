@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl._base.logs import inform
-from sparkdl._base.sources import SettingSource
+from sparkdl._base.sources import Decision, SettingSource
 from sparkdl._base.stopping import StopRequest
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
@@ -40,6 +40,7 @@ from sparkdl.fitting.plan.training_plan import FitPlan
 from sparkdl.fitting.plan.workers import choose_task_count
 from sparkdl.fitting.recipes.inputs import choose_input_recipe
 from sparkdl.fitting.run._collapse import check_loss_cannot_collapse
+from sparkdl.fitting.run.devices import claim_devices, format_devices, release_device, summarize_devices
 from sparkdl.fitting.run.finishing import FinishedLoop, Finisher, awaits_refit
 from sparkdl.fitting.run.growth import FitGrowth
 from sparkdl.fitting.run.parents import find_parent
@@ -62,6 +63,7 @@ from sparkdl.train.step.gradient import drop_cached_shard_workers
 log = logging.getLogger(__name__)
 
 MEMORY = SettingSource("the free memory of the hosts", __name__)
+MEASURED = SettingSource("reported by the workers", summarize_devices.__module__)
 MIN_PARALLEL_BLAS_WORK = 1e9  # forward operations per minibatch below which multithreaded BLAS is slower
 
 
@@ -87,7 +89,7 @@ class Outcome:
 
     def keep(self, model: TrainedModel) -> None:
         """Make `model` the result, unless a later call replaces it."""
-        self.model = model
+        self.model = release_device(model)
 
     def start_stage(self) -> Outcome:
         """Return the context of a further model, whose partial results do not replace this one."""
@@ -116,7 +118,7 @@ def train(
         ConfigError: If the memory does not suffice, or the checkpoint belongs to another run.
         TrainingError: If training fails.
     """
-    with regroup(plan, dataset) as (plan, dataset), ExitStack() as stack:
+    with regroup(plan, dataset) as (plan, dataset), claim_devices(plan.fit_spec), ExitStack() as stack:
         while (fewer := _reduce_workers_for_memory(plan, dataset)) is not None:
             plan, dataset = stack.enter_context(regroup(fewer, dataset))
         plan.log_departures()
@@ -126,8 +128,7 @@ def train(
         # Timing, calibration and the verdict also use the int8 matrices, so the workers never need the exact ones.
         fit_spec = _quantize_if_int8(fit_spec, plan.quantized)
         stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
-        requested = fit_spec.training.precision
-        if (precision := _resolve_precision(plan, dataset, fit_spec, run.params)) != requested:
+        if (precision := _resolve_precision(plan, dataset, fit_spec, run.params)) != fit_spec.training.precision:
             fit_spec = with_precision(fit_spec, precision)
             plan = adopt_precision(plan, precision)
             if writer is not None:
@@ -150,7 +151,10 @@ def train(
         if growth.workers != plan.workers:
             plan = plan.with_workers(growth.cluster.strategy, growth.cluster.place(growth.workers))
             dataset = replace(dataset, cluster=replace(dataset.cluster, most=max(dataset.cluster.most, plan.workers)))
-        first = replace(first, _module=plan.module).with_precision(requested)
+        if plan.device is not None and (summary := summarize_devices(run.workers)):
+            inform(log, "%s", format_devices(summary), quiet=True)
+            plan = replace(plan, decisions=[*plan.decisions, Decision(MEASURED, {"device": summary})])
+        first = replace(first, _module=plan.module).with_precision(plan.scoring_precision)
         finish(first, fit_spec, plan, dataset, outcome, writer)
     return outcome.model
 
@@ -226,6 +230,8 @@ def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, param
     """Replace "auto" by the checkpoint's choice or by the faster precision. Advise a long fit in float32."""
     training = fit_spec.training
     checkpoint = dataset.start.checkpoint
+    if plan.device is not None:  # each worker checks bfloat16 itself
+        return training.precision
     if training.precision == "auto" and checkpoint is not None and (stored := checkpoint.get_run_metadata("precision")):
         return cast(Precision, stored)
     # The timing sends all weights to each worker.
@@ -249,6 +255,7 @@ def _limit_blas(fit_spec: FitSpec, shards: Shards, backend: Backend) -> Abstract
     batch_work = training.batch_size * fit_spec.model.net.estimate_cost(fit_spec.model.in_shape).work
     shares_cores = len(shards.handles) > 1
     serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
+    serial_blas = serial_blas and training.device != "cuda"
     return single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext()
 
 
@@ -264,7 +271,8 @@ def finish(
     replicas = model.history[-1].get("replicas") if len(model.history) else None
     model = replace(model, settings=plan.describe_settings(replicas))
     outcome.keep(replace(model, stop_reason=INTERRUPTED))
-    count_tasks = partial(choose_task_count, dataset.cluster, plan.workload, plan.workers)
+    cluster = plan.device.cluster if plan.device else dataset.cluster
+    count_tasks = partial(choose_task_count, cluster, plan.workload, plan.workers)
     loop = FinishedLoop(
         plan.synchronous or plan.fit_spec,
         replace(fit_spec, info=drop_fine_tuned_encoder_weights(fit_spec.info)),
@@ -281,7 +289,8 @@ def finish(
         find_parent(dataset.start.weights),
     )
     finisher = Finisher() if awaits_refit(fit_spec.info) else plan.finisher  # further networks train on all rows
-    outcome.keep(finisher.finish(model, loop))
+    with claim_devices(fit_spec):
+        outcome.keep(finisher.finish(model, loop))
 
 
 def train_on_shards(
@@ -305,7 +314,7 @@ def train_on_shards(
     check_loss_cannot_collapse(fit_spec.model, run.params)
     warn_of_dense_updates(strategy, fit_spec)
     fit_spec = _quantize_if_int8(fit_spec)
-    with retain_arrays(backend, fit_spec.model.constants):
+    with retain_arrays(backend, fit_spec.model.constants), claim_devices(fit_spec):
         fit_spec = choose_input_recipe(fit_spec.info).prepare_training(fit_spec, run, shards, backend)
         fit_spec = add_divisor(fit_spec, shards, backend)
         fit_spec = replace(

@@ -209,6 +209,8 @@ class FitGrowth:
             return f"training.{'workers' if cluster.is_explicit else 'scale_lr'} fixes the count"
         if cluster.is_fixed or traits.state == "shared":
             return f"{type(cluster.strategy).__name__} cannot add workers with these options. Allreduce can"
+        if self._plan.device is not None and not self._plan.device.gpus.are_slots:
+            return "its task slots share GPUs. Set spark.task.resource.gpu.amount to 1"
         if self._plan.depends_on_workers:
             return "the network depends on how a minibatch is divided. Set training.virtual_workers to fix that"
         if traits.count_replicas is not None and workers > self._plan.workers:

@@ -14,6 +14,7 @@ from typing import Any, cast
 
 from sparkdl._base import sources
 from sparkdl._base.counting import show_count
+from sparkdl._base.devices import uses_torch
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.api.registries import IMAGE_RULES
@@ -21,6 +22,7 @@ from sparkdl.api.sources import broadcast, create_backend, select_splits
 from sparkdl.api.specs import expect_image_files
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
+from sparkdl.backends.gpus import find_gpus
 from sparkdl.comm import TransportOptions
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import Placement
@@ -110,6 +112,8 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
         slots = wait_for_slots(backend, request.workers, _choose_wait_s(request))
         strategy, workers = request.strategy.plan(request.workers, slots)
         get_traits(strategy).check_backend(backend)
+        if uses_torch(device := request.settings.training.device):
+            find_gpus(backend, device)  # to fail before the rows are read
         with lock_checkpoint_folder(request.checkpoints, backend) as lock:
             epochs = _find_known_epochs(request, prepared)
             hyperparameters = _flatten_request(request, prepared)

@@ -11,6 +11,7 @@ from typing import Any
 from pyspark import RDD, InheritableThread, SparkContext
 
 from sparkdl.backends.base import WorkerStart, _WorkerLauncher
+from sparkdl.backends.spark.base import GpuRequest
 from sparkdl.backends.spark.classic.blocked_jobs import TAG, CallbackDeadlockWatcher
 from sparkdl.backends.spark.errors import record_worker_job_error, translate_spark_error
 from sparkdl.backends.spark.peers import _run_without_retry
@@ -19,18 +20,21 @@ from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ENDED
+from sparkdl.spark.executors import apply_profile
 from sparkdl.spark.jobs import SparkJobTracker
 from sparkdl.spark.supervision import create_job_thread
 
 
 @contextmanager
-def open_worker_launcher(context: SparkContext, dynamic: bool) -> Iterator[_WorkerLauncher]:
+def open_worker_launcher(
+    context: SparkContext, dynamic: bool, request_gpus: Callable[[int], GpuRequest]
+) -> Iterator[_WorkerLauncher]:
     """Yield a function that starts one worker. Meanwhile, cancel callbacks' jobs that the workers block."""
     workers = SparkJobTracker(context)
     over = threading.Event()
     CallbackDeadlockWatcher(context, workers, over, dynamic=dynamic)
     try:
-        yield partial(_SingleWorkerJob, context, workers)
+        yield partial(_SingleWorkerJob, context, workers, request_gpus)
     finally:
         over.set()
 
@@ -42,6 +46,7 @@ class _SingleWorkerJob:
         self,
         context: SparkContext,
         all_workers: SparkJobTracker,
+        request_gpus: Callable[[int], GpuRequest],
         start: WorkerStart,
         fn: Callable[[ShardHandle | None], None],
     ) -> None:
@@ -50,6 +55,9 @@ class _SingleWorkerJob:
         self._job = SparkJobTracker(context)
         self._error: Exception | None = None
         self._is_dismissed = False
+        count = len(start.shards.handles)
+        self._gpus = request_gpus(count)
+        fn = self._gpus.bind(fn, count)
         self._thread = create_job_thread(partial(self._run, start, fn), "sparkdl-worker", None, InheritableThread)
         self._thread.start()
 
@@ -81,7 +89,8 @@ class _SingleWorkerJob:
                 context.setJobDescription(f"sparkdl: worker {start.rank}")
                 context.setInterruptOnCancel(True)
                 task = partial(_run_task, fn, start.rank)
-                errors = context.runJob(self._select_input(start), task, [start.shard or 0])
+                handles = apply_profile(self._select_input(start), self._gpus.profile)
+                errors = context.runJob(handles, task, [start.shard or 0])
             self._error = next(iter(errors), None)
         except Exception as error:
             self._error = record_worker_job_error(error, self._is_dismissed)

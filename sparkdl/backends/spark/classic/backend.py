@@ -19,7 +19,7 @@ from sparkdl.backends.spark.allocation import (
     get_task_memory_limit,
     takes_whole_hosts,
 )
-from sparkdl.backends.spark.base import BaseSparkBackend
+from sparkdl.backends.spark.base import BaseSparkBackend, GpuRequest
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic._worker_jobs import open_worker_launcher
 from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
@@ -30,7 +30,13 @@ from sparkdl.data import ShardHandle
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
-from sparkdl.spark.executors import assign_executors, count_resource_slots, list_usable_executors, request_executors
+from sparkdl.spark.executors import (
+    apply_profile,
+    assign_executors,
+    count_resource_slots,
+    list_usable_executors,
+    request_executors,
+)
 from sparkdl.spark.jobs import SparkJobTracker, count_task_slots, locate_cached_partitions
 from sparkdl.spark.session import get_startup_conf
 from sparkdl.spark.slots import uses_dynamic_allocation
@@ -80,12 +86,17 @@ class SparkBackend(BaseSparkBackend):
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         assert isinstance(shards.kept, ShardLocationRdd)
-        return tree_sum(shards.kept.rdd.mapPartitions(avoid_task_input_delay).map(fn), plus, depth)
+        count = len(shards.handles)
+        gpus = self.request_gpus(count)
+        handles = apply_profile(shards.kept.rdd, gpus.profile).mapPartitions(avoid_task_input_delay)
+        return tree_sum(handles.map(gpus.bind(fn, count)), plus, depth)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
+        gpus = self.request_gpus(count)
+        numbers = apply_profile(self._context.parallelize(range(count), count), gpus.profile)
         self._context.setJobDescription(description)
         with watch_jobs(self._spark, "run a task", long_tasks=True):
-            return self._context.parallelize(range(count), count).map(fn).collect()
+            return numbers.map(gpus.bind(fn, count)).collect()
 
     @property
     def is_running(self) -> bool:
@@ -150,15 +161,17 @@ class SparkBackend(BaseSparkBackend):
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, ShardLocationRdd)
         rdd, local = shards.kept.rdd, self._context._jsc.sc().isLocal()
-        writes_shards = not local and (self._missed_shard or not self._move_shards_to_slots(shards, rdd))
+        gpus = self.request_gpus(len(shards.handles), recounts=True)
+        fn = gpus.bind(fn, len(shards.handles))
+        writes_shards = not local and (self._missed_shard or not self._move_shards_to_slots(shards, rdd, gpus))
         if writes_shards:
             shards.kept.invalidate_cache()
         barrier = not uses_dynamic_allocation(self._conf.get)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
-        return ClassicTrainingJob(rdd, task, writes_shards)
+        return ClassicTrainingJob(rdd, task, writes_shards, gpus.profile)
 
     def open_worker_launcher(self) -> AbstractContextManager[_WorkerLauncher]:
-        return open_worker_launcher(self._context, uses_dynamic_allocation(self._conf.get))
+        return open_worker_launcher(self._context, uses_dynamic_allocation(self._conf.get), self.request_gpus)
 
     def _measure_quiet_s(self) -> float:
         with suppress(*SPARK_ERRORS):
@@ -167,10 +180,12 @@ class SparkBackend(BaseSparkBackend):
             )
         return math.inf
 
-    def _move_shards_to_slots(self, shards: SparkShards, rdd: RDD[ShardHandle]) -> bool:
+    def _move_shards_to_slots(self, shards: SparkShards, rdd: RDD[ShardHandle], gpus: GpuRequest) -> bool:
         """Rewrite the shards that are lost or lack a task slot on their executor. Return whether all have one now."""
         try:
             executors = list_usable_executors(self._context)
+            if most := gpus.executor_slots:
+                executors = {name: each._replace(slots=min(each.slots, most)) for name, each in executors.items()}
             holders = locate_cached_partitions(rdd)
             if sum(each.slots for each in executors.values()) < len(holders):  # the launch requests more executors
                 return False

@@ -21,12 +21,14 @@ class ClassicTrainingJob(SparkTrainingJob):
     It implements `DecommissionMonitor`.
     """
 
-    def __init__(self, rdd: RDD[ShardHandle], task: RankTask, writes_shards: bool) -> None:
+    def __init__(self, rdd: RDD[ShardHandle], task: RankTask, writes_shards: bool, profile: Any = None) -> None:
         super().__init__(task, writes_shards, InheritableThread)
         self._scala: Any = rdd.context._jsc.sc()  # `SparkContext.stop` discards `_jsc`
         self._context = rdd.context
         self._jobs = SparkJobTracker(rdd.context)
         self._job = rdd.barrier().mapPartitions(task) if task.barrier else rdd.mapPartitions(task)
+        if profile is not None:
+            self._job.withResources(profile)
         self.start()
         # After start(), so that the job of the ranks does not inherit the tag for callback jobs.
         CallbackDeadlockWatcher(self._context, self._jobs, self._finished, dynamic=not task.barrier)

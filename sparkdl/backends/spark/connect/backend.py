@@ -106,7 +106,9 @@ class ConnectBackend(BaseSparkBackend):
         assert isinstance(shards.kept, ShardLocationDataFrame)
         count = len(shards.handles)
         fan_in = compute_fan_in(count, depth)
-        values = shards.kept.frame.mapInArrow(partial(_compute_shard_results, fn, fan_in), VALUES)
+        gpus = self.request_gpus(count)
+        compute = partial(_compute_shard_results, gpus.bind(fn, count), fan_in)
+        values = shards.kept.frame.mapInArrow(compute, VALUES, profile=gpus.profile)
         while count > fan_in:
             count = math.ceil(count / fan_in)
             values = values.repartitionById(count, "node").mapInArrow(partial(_sum_tree_node, plus, fan_in), VALUES)
@@ -114,7 +116,9 @@ class ConnectBackend(BaseSparkBackend):
         return functools.reduce(plus, sums)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
-        results = self._spark.range(0, count, 1, count).mapInArrow(partial(_call_for_each_task_index, fn), VALUES)
+        gpus = self.request_gpus(count)
+        call = partial(_call_for_each_task_index, gpus.bind(fn, count))
+        results = self._spark.range(0, count, 1, count).mapInArrow(call, VALUES, profile=gpus.profile)
         with watch_jobs(self._spark, "run a task", long_tasks=True):
             return [value for _, value in unpickle_from_arrow_batches(results.toArrow().to_batches())]
 
@@ -222,9 +226,11 @@ class ConnectBackend(BaseSparkBackend):
         is_dynamic = uses_dynamic_allocation(partial(read_setting, self._spark, hidden="true"))
         writes_shards = self._missed_shard  # which only the tasks of an ordinary stage can do
         barrier = not (is_dynamic or writes_shards)
+        gpus = self.request_gpus(len(shards.handles), recounts=True)
+        fn = gpus.bind(fn, len(shards.handles))
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         frame = shards.kept.written if writes_shards else shards.kept.frame
-        return ConnectTrainingJob(frame, task, writes_shards, jobs.reported)
+        return ConnectTrainingJob(frame, task, writes_shards, jobs.reported, gpus.profile)
 
 
 def parse_size(size: str) -> int:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
@@ -38,7 +39,9 @@ class ConnectTrainingJob(SparkTrainingJob):
     are cancelled when they cannot be scheduled. Both need the server's progress reports.
     """
 
-    def __init__(self, frame: DataFrame, task: RankTask, writes_shards: bool, reported: bool) -> None:
+    def __init__(
+        self, frame: DataFrame, task: RankTask, writes_shards: bool, reported: bool, profile: Any = None
+    ) -> None:
         spark = frame.sparkSession
         for tag in [tag for tag in spark.getTags() if tag.startswith(CALLBACKS)]:
             spark.removeTag(tag)  # of an earlier fit
@@ -47,6 +50,7 @@ class ConnectTrainingJob(SparkTrainingJob):
         self._frame = frame
         self._task = task
         self._reported = reported
+        self._profile = profile
         self._late = self._blocked = False
         self.start()
         threading.Thread(target=self._watch_for_stalled_jobs, name="sparkdl-blocked-jobs", daemon=True).start()
@@ -75,7 +79,7 @@ class ConnectTrainingJob(SparkTrainingJob):
 
     def _run_stage(self) -> list[TrainingError]:
         run_rank = partial(_run_rank_and_yield_errors, replace(self._task, barrier=self._barrier))
-        job = self._frame.mapInArrow(run_rank, VALUES, barrier=self._barrier)
+        job = self._frame.mapInArrow(run_rank, VALUES, barrier=self._barrier, profile=self._profile)
         if self._reported:
             self._jobs.start_idle_timer()
         return [error for _, error in unpickle_from_arrow_batches(job.toArrow().to_batches())]
