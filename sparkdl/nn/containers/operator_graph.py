@@ -90,7 +90,7 @@ class OperatorGraph(Layer):
     def __post_init__(self) -> None:
         for name in ("inputs", "outputs", "variables", "steps", "training_steps", "cost", "branches"):
             object.__setattr__(self, name, tuple(getattr(self, name)))
-        self._get_interpreter(False, frozenset())  # rejects unknown operators
+        self.get_interpreter(False, frozenset())  # rejects unknown operators
 
     def __repr__(self) -> str:
         inputs = ", ".join(f"{x.name}: {x.dtype}{list(x.shape)}" for x in self.inputs)
@@ -317,21 +317,22 @@ class OperatorGraph(Layer):
         dtype = next(iter(p.values())).dtype if p else np.dtype(np.float64 if is_double else np.float32)
         self.out_shape(x.shape[1:])
         trace = TracedPass()
-        if not (ctx.train or ctx.keep) and len(groups := self._group_rows(x)) > 1:
+        if not (ctx.train or ctx.keep) and len(groups := self.group_for_inference(x)) > 1:
             z = concatenate_padded([self.forward(p, x[rows], ctx)[0] for rows in groups])
             return z[np.argsort(np.concatenate(groups))], trace
         inputs = split_inputs(self.inputs, trace.trace_input(x) if ctx.keep else x)
         ys = self._compute_outputs(p, inputs, Run(ctx, dtype), trace)
         return trace.finish(join_outputs(self.outputs, ys)), trace
 
-    def _group_rows(self, x: Array) -> list[list[int]]:
+    def group_for_inference(self, x: Array, max_values: int | None = None) -> list[list[int]]:
+        """Divide the row indices of x into passes of at most `max_values` activations. An empty list means one pass."""
         if self.scores_alone:
             return [[i] for i in range(len(x))]
         if not self.pads_inputs:
             return []
         groups = group_rows(x) if self.groups_by_length else [list(range(len(x)))]
         divide = partial(divide_rows, self.inputs, x, activations=self.cost[2], has_pairs=self._pairs_positions)
-        return [part for rows in groups for part in divide(rows)]
+        return [part for rows in groups for part in divide(rows, max_values=max_values)]
 
     @cached_property
     def _pairs_positions(self) -> bool:
@@ -346,10 +347,10 @@ class OperatorGraph(Layer):
         frozen: frozenset[str] = getattr(p, "constants", frozenset())
         old = {v.name: values[v.name] for v in self._buffers}
         rows = len(inputs[0]) if inputs else 0
-        branch = self._select_branch(inputs, ctx)
-        if not rows and branch is not None and not self._shares_statistics(branch):  # its steps may need a row
+        branch = self.select_branch(inputs, ctx)
+        if not rows and branch is not None and not self.shares_statistics(branch):  # its steps may need a row
             return [np.zeros((0, *y.shape), dtype) for y in self.outputs]
-        self._get_interpreter(ctx.train, frozen, branch).run(values, run)
+        self.get_interpreter(ctx.train, frozen, branch).run(values, run)
         for v in self._buffers:
             if UPDATE + v.name in values and v.name not in frozen:
                 new = stop_gradient(values[UPDATE + v.name])
@@ -357,7 +358,8 @@ class OperatorGraph(Layer):
                 trace.new_buffers |= {(name,): np.asarray(value, dtype) for name, value in proposal.items()}
         return [values[y.name].astype(self.output_dtype or dtype, copy=False) for y in self.outputs]
 
-    def _select_branch(self, inputs: Sequence[Any], ctx: Ctx) -> int | None:
+    def select_branch(self, inputs: Sequence[Any], ctx: Ctx) -> int | None:
+        """Return the position of the branch for the sizes of the inputs, or None if the mode has no branches."""
         if not self.branches:
             return None
         sizes = guards.measure_sizes(self.inputs, inputs)
@@ -366,13 +368,14 @@ class OperatorGraph(Layer):
             return own
         # Passes that can share the statistics of their rows form one batch, and either all or none of them must do so.
         whole = guards.select_branch(self.branches, ctx.train, {**sizes, guards.ROWS: ctx.step_rows})
-        is_alike = own is not None and self._shares_statistics(own) == self._shares_statistics(whole)
+        is_alike = own is not None and self.shares_statistics(own) == self.shares_statistics(whole)
         return own if is_alike else whole
 
     def _list_training_steps(self, branch: int | None) -> Sequence[Step]:
         return (branch is not None and self.branches[branch].steps) or self.training_steps or self.steps
 
-    def _shares_statistics(self, branch: int | None) -> bool:
+    def shares_statistics(self, branch: int | None) -> bool:
+        """Return whether a training pass through a branch normalizes by the statistics of its batch."""
         return any(step.operator == "batch_norm" and step.args[5] for step in self._list_training_steps(branch))
 
     def list_idle_parameters(self, sizes: Collection[int]) -> list[str]:
@@ -422,7 +425,8 @@ class OperatorGraph(Layer):
         size = sum(math.prod(v.shape) for v in self.variables if not v.data)
         return Cost(madds, work, len(self.steps), moved + size, size)
 
-    def _get_interpreter(self, train: bool, frozen: frozenset[str], branch: int | None = None) -> Interpreter:
+    def get_interpreter(self, train: bool, frozen: frozenset[str], branch: int | None = None) -> Interpreter:
+        """Return the cached interpreter of a mode and a branch, given the names of the frozen variables."""
         interpreters = vars(self).setdefault("_interpreters", {})
         if (train, frozen, branch) not in interpreters:
             other = () if branch is None else self.branches[branch].steps

@@ -172,6 +172,11 @@ class GraphLoss(Loss):
             raise InvalidValueError(f"GraphLoss takes outputs of shape {shape}; got {out_shape}.")
 
 
+def get_counted_graph(loss: GraphLoss) -> OperatorGraph:
+    """Return the graph that a loss runs. Its outputs are the losses, the weights and the counts of any means."""
+    return loss._graph
+
+
 def has_choices(loss: Loss) -> bool:
     """Return whether the network outputs its predicted class besides the probabilities, as an imported SVM does."""
     return isinstance(loss, GraphLoss) and loss.has_choices

@@ -43,6 +43,13 @@ def _layer(
     run: registry.Run,
 ) -> Any:
     """Apply any layer, with the parameters `names` taken from `values`. Unfrozen `buffers` are updated."""
+    return apply_layer(layer, build_param_tree(names, values, buffers, frozen), x, run.ctx)
+
+
+def build_param_tree(
+    names: Sequence[str], values: Sequence[Any], buffers: Sequence[str] = (), frozen: Sequence[str] = ()
+) -> ParamTree:
+    """Nest the parameters of the `layer` operator by their paths."""
     p = ParamTree()
     for name, value in zip(names, values, strict=True):
         parent = p.set_by_path(name, value)
@@ -50,7 +57,7 @@ def _layer(
             parent.constants |= {name.rpartition("/")[2]}
         elif name in buffers:
             parent.buffers |= {name.rpartition("/")[2]}
-    return apply_layer(layer, p, x, run.ctx)
+    return p
 
 
 @registry.register()

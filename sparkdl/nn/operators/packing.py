@@ -64,12 +64,18 @@ def group_rows(x: Array) -> list[list[int]]:
 
 
 def divide_rows(
-    arguments: Sequence[Argument], x: Array, rows: list[int], activations: int, *, has_pairs: bool
+    arguments: Sequence[Argument],
+    x: Array,
+    rows: list[int],
+    activations: int,
+    *,
+    has_pairs: bool,
+    max_values: int | None = None,
 ) -> list[list[int]]:
     """Split the row indices `rows` of x (N, width) into inference batches whose memory is bounded for any list length.
 
     `activations` is the number of activation values per row at the typical list length. `has_pairs` adds a term that is
-    quadratic in the list length, as for attention.
+    quadratic in the list length, as for attention. `max_values` replaces `PASS_VALUES`.
     """
     size = 1
     start = 0
@@ -78,7 +84,7 @@ def divide_rows(
             longest = int(measure_cells(argument, x[rows, start]).max(initial=1))
             size = max(size, activations * longest // max(argument.shape[0], 1) + has_pairs * PAIR_VALUES * longest**2)
         start += count_columns(argument)
-    step = max(1, PASS_VALUES // size)
+    step = max(1, (max_values or PASS_VALUES) // size)
     return [rows[first : first + step] for first in range(0, len(rows), step)]
 
 
@@ -102,25 +108,25 @@ def infer_joined_shape(arguments: Sequence[Argument]) -> Shape:
     return (*lengths, *(shapes[0] if len(shapes) == 1 else [sum(map(math.prod, shapes))])) or (1,)
 
 
-def join_outputs(arguments: Sequence[Argument], values: Sequence[Any]) -> Any:
-    """Combine the outputs (N, ...) into one array."""
+def join_outputs(arguments: Sequence[Argument], values: Sequence[Any], xp: Any = np) -> Any:
+    """Combine the outputs (N, ...) into one array of the library `xp`."""
     rows = len(values[0])
     pairs = list(zip(arguments, values, strict=True))
     lengths = [value.shape[y.varying_axis + 1] for y, value in pairs if y.varying_axis is not None][:1]
     parts = []
     for y, value in pairs:
         if y.varying_axis:
-            value = np.moveaxis(value, y.varying_axis + 1, 1)
+            value = xp.moveaxis(value, y.varying_axis + 1, 1)
         elif y.varying_axis is None and lengths:
-            value = np.broadcast_to(value[:, None], (rows, *lengths, *y.shape))
+            value = xp.broadcast_to(value[:, None], (rows, *lengths, *y.shape))
         parts.append(value)
     if len(parts) == 1:
         return parts[0] if lengths else parts[0].reshape(rows, *arguments[0].shape or (1,))
     widths = (math.prod(_drop_varying_axis(y)) for y in arguments)
-    return np.concatenate([part.reshape(rows, *lengths, n) for part, n in zip(parts, widths, strict=True)], axis=-1)
+    return xp.concatenate([part.reshape(rows, *lengths, n) for part, n in zip(parts, widths, strict=True)], axis=-1)
 
 
-def split_outputs(arguments: Sequence[Argument], z: Any) -> list[Any]:
+def split_outputs(arguments: Sequence[Argument], z: Any, xp: Any = np) -> list[Any]:
     """Invert `join_outputs`."""
     leading = z.shape[: 1 + any(y.varying_axis is not None for y in arguments)]
     flat = z.reshape(*leading, math.prod(z.shape[len(leading) :]))
@@ -132,7 +138,7 @@ def split_outputs(arguments: Sequence[Argument], z: Any) -> list[Any]:
         value = (flat if len(arguments) == 1 else flat[..., start:stop]).reshape(*leading, *shape)
         start = stop
         if y.varying_axis:
-            value = np.moveaxis(value, 1, y.varying_axis + 1)
+            value = xp.moveaxis(value, 1, y.varying_axis + 1)
         values.append(value[:, 0] if y.varying_axis is None and len(leading) > 1 else value)
     return values
 

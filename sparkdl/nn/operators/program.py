@@ -124,13 +124,19 @@ def remove_unused_steps(steps: Sequence[Step], results: Iterable[str]) -> tuple[
 class Interpreter:
     """Runs steps in order. Arguments are decoded once, and each value is released after its last use.
 
+    Attributes:
+        steps: The steps.
+        calls: For each step: its name, its function, its constant arguments, the position and the getter of each other
+            argument, whether the function takes `run`, and the values that no later step reads.
+
     Raises:
         ValueError: If a step names an unknown operator.
     """
 
     def __init__(self, steps: Sequence[Step], results: Iterable[str]) -> None:
         live = set(results)
-        self._calls: list[tuple[str, Callable[..., Any], list[Any], list[Any], bool, set[str]]] = []
+        self.steps = tuple(steps)
+        self.calls: list[tuple[str, Callable[..., Any], list[Any], list[Any], bool, set[str]]] = []
         for step in reversed(steps):
             if step.operator not in OPERATORS:
                 raise InvalidValueError(
@@ -142,14 +148,14 @@ class Interpreter:
             takes_run = not inspect.isbuiltin(function) and function is not float and _takes_run(function)
             fixed = [None if any(iter_references(arg)) else _compile(arg)({}) for arg in step.args]
             getters = [(i, _compile(arg)) for i, arg in enumerate(step.args) if any(iter_references(arg))]
-            self._calls.append((step.name, function, fixed, getters, takes_run, released))
-        self._calls.reverse()
+            self.calls.append((step.name, function, fixed, getters, takes_run, released))
+        self.calls.reverse()
 
     def run(self, values: dict[str, Any], run: Run) -> None:
         """Compute the results from the inputs and variables in `values`, in place."""
         dtype = run.dtype
         with np.errstate(all="ignore"):  # the training loop reports values that are not finite
-            for name, function, fixed, getters, takes_run, released in self._calls:
+            for name, function, fixed, getters, takes_run, released in self.calls:
                 args = fixed.copy()
                 for i, get in getters:
                     args[i] = get(values)

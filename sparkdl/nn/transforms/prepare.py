@@ -89,7 +89,7 @@ def _prepare_graph(graph: OperatorGraph, p: Params, packs: bool) -> Layer:
     prepared = replace(graph, steps=steps, variables=(), training_steps=())
     if packs or not _is_plain(graph):
         return _Prepared(lambda x, ctx: prepared.forward(values, x, ctx)[0])
-    interpreter = prepared._get_interpreter(False, frozenset())
+    interpreter = prepared.get_interpreter(False, frozenset())
     source = graph.inputs[0]
     out_shape = graph.out_shape(source.shape)
 

@@ -80,6 +80,6 @@ def test_long_lists_run_in_small_passes(length, has_pairs, sizes):
     steps = [Step("t", "permute", ("%x", (0, 2, 1))), operator, Step("z", "sum", ("%y", (1, 2), False))]
     graph = nn.OperatorGraph([Argument("x", (8, 1), varying_axis=0)], [Argument("z", ())], [], steps, cost=(0, 0, 100))
     x = np.array([[np.full(length, float(i)).tobytes()] for i in range(10)], object)
-    assert list(map(len, graph._group_rows(x))) == sizes
+    assert list(map(len, graph.group_for_inference(x))) == sizes
     z, _ = graph.forward({}, x, nn.Ctx(keep=False))
     np.testing.assert_allclose(z[:, 0], (length * np.arange(10)) ** (1 + has_pairs), rtol=1e-4)
