@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.comm import Transport, allgather, allreduce, broadcast
+from sparkdl.comm import Transport, TransportOptions, allgather, allreduce, broadcast
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.train import FitSpec, ShardWorker, StepRunner, TrainState
@@ -48,6 +48,8 @@ class WorkerContext:
         spent_s: Seconds per time category in the current epoch.
         total_s: Seconds per time category since the launch.
         writes_checkpoints: Whether the driver stores the state that the ranks report.
+        observes_each_step: Whether a user's callback must get the logs of every step.
+        network: The options with which `comm` was connected.
     """
 
     task: FitSpec
@@ -61,6 +63,8 @@ class WorkerContext:
     spent_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
     writes_checkpoints: bool = field(default=True, kw_only=True)
+    observes_each_step: bool = field(default=True, kw_only=True)
+    network: TransportOptions = field(default_factory=TransportOptions, kw_only=True)
     _thread: threading.Thread = field(default_factory=threading.current_thread, init=False, repr=False)
 
     def record_time_breakdown(self, started: float, data_s: float, exposed_s: float) -> None:

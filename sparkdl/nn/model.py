@@ -8,11 +8,12 @@ from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._base.devices import AssignedDevice, Device, find_device
 from sparkdl._base.fields import check_choice
 from sparkdl._base.inputs import Inputs, concatenate_padded
 from sparkdl._base.limits import MIN_CHECKED_BYTES
@@ -37,12 +38,17 @@ from sparkdl.nn.step_plan import StepPlan
 from sparkdl.nn.table_scoring import MIN_ROWS, TableScorer
 from sparkdl.ops.packed_weights import PackedWeights
 
+if TYPE_CHECKING:
+    from sparkdl.device.host_calls import DeviceModel
+
 Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
 # Inference runs in chunks small enough that a layer's output is still in the CPU cache when the next layer reads it.
 CHUNK_ROWS = 1024
 CHUNK_BYTES = 32 << 20
 MIN_CHUNK_ROWS = 8
 PACKED_CHUNK_ROWS = 128  # a text encoder cuts its own chunks, and most texts are far shorter than its limit
+DEVICE_CHUNK_ROWS = 65_536  # a device divides a batch further by its memory
+DEVICE_CHUNK_BYTES = 128 << 20
 NON_AVX512_FACTOR = (
     4  # chunks may be this much larger without AVX-512, where large matrix products matter more than the cache
 )
@@ -62,6 +68,13 @@ class BatchLossTotals(NamedTuple):
     rows: int
 
 
+class _DeviceModels(dict[str, "DeviceModel"]):
+    """A model's state on each device of this process, which no copy in another process inherits."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _DeviceModels, ()
+
+
 @dataclass(frozen=True)
 class Model:
     """A network together with its loss and input shape.
@@ -75,6 +88,8 @@ class Model:
         constants: Frozen parameters, which are not part of the vector. See `freeze`.
         precision: With "bfloat16", the matrix products of a float32 network round their operands to that type.
             With "auto", they do so on processors with AMX.
+        device: With "cuda" or "torch:cpu", the passes run in PyTorch, except in a process that has no such device.
+            Arguments and results remain NumPy arrays.
 
     Raises:
         ValueError: If the network does not accept `in_shape` or its output does not suit the loss.
@@ -93,6 +108,7 @@ class Model:
     in_shape: Shape
     constants: FrozenParameters | None = None
     precision: Precision = field(default="float32", kw_only=True)
+    device: Device = field(default="cpu", kw_only=True, compare=False, repr=False)
     _check_raw_inputs: RawInputCheck | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -136,6 +152,25 @@ class Model:
         """
         return use_precision(self.precision, flushes=self._flushes_subnormals)
 
+    def open_on_device(self, assigned: AssignedDevice) -> DeviceModel:
+        """Return what the model keeps on a device.
+
+        :meta private:
+        """
+        from sparkdl.device.host_calls import DeviceModel
+
+        if assigned.name not in self._device_models:
+            self._device_models.setdefault(assigned.name, DeviceModel(assigned.name))
+        return self._device_models[assigned.name]
+
+    @cached_property
+    def _device_models(self) -> _DeviceModels:
+        return _DeviceModels()
+
+    def _find_device_model(self) -> DeviceModel | None:
+        assigned = None if self.device == "cpu" else find_device(self.device)
+        return None if assigned is None else self.open_on_device(assigned)
+
     def with_resized_embeddings(self, rows: Mapping[str, int]) -> Model:
         """Copy the model with resized embedding tables, so that a sparse update can work on only the rows it needs.
 
@@ -148,6 +183,7 @@ class Model:
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.with_resized_embeddings(rows)  # the other cached properties stay valid
         vars(model)["_flushes_subnormals"] = self._flushes_subnormals
+        vars(model)["_device_models"] = self._device_models
         return model
 
     def compute_embedding_indices(self, x: Array) -> Array:
@@ -218,6 +254,9 @@ class Model:
         Returns:
             The number of samples: 1,024, or fewer if the inputs or activations are large.
         """
+        if self._find_device_model() is not None:
+            row_bytes = np.dtype(dtype).itemsize * (math.prod(self.in_shape) + math.prod(self.out_shape))
+            return max(1, min(DEVICE_CHUNK_ROWS, DEVICE_CHUNK_BYTES // max(row_bytes, 1)))
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
         factor = NON_AVX512_FACTOR if are_kernels_enabled(dtype) and not has_avx512() else 1
         cached_rows = max(self._least_chunk_rows, factor * max_values // max(self._activations_per_sample, 1))
@@ -259,6 +298,8 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
+        if len(x) and (on_device := self._find_device_model()) is not None:
+            return on_device.predict_raw(self, params, x)
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
         if prepare and len(x) >= MIN_ROWS and params.dtype == np.float32 and self._table_scorer is not None:
             with self.use_arithmetic():
@@ -337,6 +378,8 @@ class Model:
             if first:
                 grad[: self.layout.size] = 0
             return BatchLossTotals(0.0, 0.0, 0), np.zeros((0, *self.out_shape), params.dtype)
+        if (on_device := self._find_device_model()) is not None:
+            return on_device.accumulate_gradients(self, params, grad, (x, y, w), ctx, objective, first)
         z, cache = self.forward(params, x, ctx)
         with ctx.profile_span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
@@ -358,6 +401,8 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
+        if (on_device := self._find_device_model()) is not None:
+            return on_device.forward(self, params, x, ctx)
         plan = ctx._plan
         p = plan.p if plan is not None and plan.serves(self.layout, params) else self.layout.view_by_layer(params)
         with self.use_arithmetic():
@@ -375,8 +420,11 @@ class Model:
             first: Whether to overwrite `grad` instead of adding to it.
 
         Returns:
-            The input gradient of shape (N, *in_shape). It is undefined if `ctx.dx` is False.
+            The input gradient of shape (N, *in_shape). It is undefined if `ctx.dx` is False, and on a device.
         """
+        if (on_device := self._find_device_model()) is not None:
+            on_device.backward(cache, dz, grad, first)
+            return dz
         plan = ctx._plan
         if plan is None or not plan.serves(self.layout, params, grad):
             plan = StepPlan(self.layout, params, grad)

@@ -25,8 +25,8 @@ from sparkdl.optim.rule import (
     increment_step,
 )
 
-_LINEAR, _CUBIC, _QUINTIC = 3.4445, -4.7750, 2.0315
-_UPDATE_RMS = 0.2  # typical of AdamW
+LINEAR, CUBIC, QUINTIC = 3.4445, -4.7750, 2.0315
+UPDATE_RMS = 0.2  # typical of AdamW
 _ROUNDER = 1.5 * 2.0**28  # float64 values near this one are multiples of 2^-24
 
 
@@ -160,7 +160,7 @@ class Muon(_MomentRule):
             rate = lr * self.get_lr_multiplier(at)
             if self.weight_decay and not self.is_exempt_from_decay(at):
                 w *= 1.0 - rate * self.weight_decay
-            direction *= rate * _UPDATE_RMS * math.sqrt(max(shape[1:]))
+            direction *= rate * UPDATE_RMS * math.sqrt(max(shape[1:]))
             w -= direction.reshape(-1)
             done = at.stop
         decay_and_update_weights(self._adamw, params, grad, slots, _restrict_groups(groups, done, params.size), lr, t)
@@ -261,10 +261,10 @@ def _orthogonalize(matrix: Array, eps: float, exact: bool = True, iterations: in
         round_in_place(x)
         gram = round_in_place(x.T @ x if tall else x @ x.T)
         factor = gram @ gram.T  # NumPy computes only half of a symmetric product
-        factor *= _QUINTIC
-        gram *= _CUBIC
+        factor *= QUINTIC
+        gram *= CUBIC
         factor += gram
-        factor.reshape(-1)[:: len(factor) + 1] += _LINEAR
+        factor.reshape(-1)[:: len(factor) + 1] += LINEAR
         round_in_place(factor)
         x = x @ factor if tall else factor @ x
     return round_in_place(x)

@@ -11,7 +11,9 @@ import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
@@ -22,11 +24,15 @@ from sparkdl.optim.muon import Ranks
 from sparkdl.strategies._core_steps import ReducerSteps
 from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
-from sparkdl.train import FitSpec, StepVector, TrainState
+from sparkdl.train import FitSpec, PartialResult, StepStats, StepVector, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.local_steps import EXACT_BITS, is_algorithm_specified
+from sparkdl.train.resident import can_stay_on_device, open_resident_steps
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.weight_average import move_to_average
+
+if TYPE_CHECKING:
+    from sparkdl.device.steps import ResidentSteps
 
 log = logging.getLogger(__name__)
 
@@ -149,6 +155,24 @@ class ReplicaSteps(ReducerSteps):
     def __init__(self, context: WorkerContext, algorithm: str = "auto") -> None:
         super().__init__(context, algorithm)
         self._sums = StepVector.empty(context.task.model.layout, context.run.params.dtype)
+        self._resident: ResidentSteps | None = None
+
+    def _move_to_device(self, fit_spec: FitSpec) -> None:
+        """Keep the replica on the device between exchanges, unless those cover only some embedding rows."""
+        if fit_spec.sparse_embeddings is None and can_stay_on_device(fit_spec):
+            self._resident = open_resident_steps(fit_spec, self.context.run, self.context.worker)
+
+    def _update_on_device(self, resident: ResidentSteps, _: None = None) -> StepStats:
+        """Apply the gradient that the device holds, after summing it over the ranks of the replica."""
+        resident.sum_gradients()
+        resident.update()
+        result = resident.finish()
+        self._part = PartialResult(np.zeros(0), result.metrics, resident.waited_s)
+        return result.sums
+
+    def close(self, error: BaseException | None = None) -> None:
+        if self._resident is not None:
+            self._resident.close(error)
 
     def reports_skipped_updates(self) -> bool:
         return True

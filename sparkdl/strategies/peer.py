@@ -326,6 +326,7 @@ class PeerStrategy(Strategy, ABC):
                 () if parts is None else parts.of_rank,
                 all_to_all=self._exchanges_all_to_all(loop.task),
                 writes_checkpoints=loop.checkpoints is not None,
+                observes_each_step=loop.observes_each_step,
                 follows_failure=attempt > 0,
                 remote_shapes=remote,
             )

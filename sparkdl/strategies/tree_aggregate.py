@@ -12,7 +12,7 @@ import math
 import operator
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -24,7 +24,7 @@ from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.core import tree_aggregate
-from sparkdl.data import ShardHandle
+from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies._advice import JobOverheadMonitor
@@ -35,6 +35,7 @@ from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepRunner, StepVector, TrainingLoop
 from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
 from sparkdl.train.divided_muon import divide_orthogonalization
+from sparkdl.train.resident import can_stay_on_device, train_alone_on_device
 from sparkdl.train.sparse.exchange import StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import negatives
@@ -99,6 +100,10 @@ class TreeAggregate(Strategy):
         train_through_driver(self, loop, shards, backend, functools.partial(self._run_epochs, loop, backend))
 
     def _run_epochs(self, loop: TrainingLoop, backend: Backend, shards: Shards) -> None:
+        if len(shards.handles) == 1 and backend.slots().within == "process" and can_stay_on_device(loop.task):
+            with closing(ShardWorker(loop.task, ShardReader(shards.handles[0], loop.task.info))) as worker:
+                train_alone_on_device(loop, worker)  # a tree of one node needs no exchange
+            return
         with backend.share(loop.task) as shared:
             loop.run_remaining_epochs(_TreeAggregateTrainer(self, loop, shards, backend, shared))
 

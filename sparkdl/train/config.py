@@ -254,8 +254,9 @@ class FitSpec:
     def __post_init__(self) -> None:
         if self.training.device == "auto":  # until the planner chooses GPUs
             object.__setattr__(self, "training", replace(self.training, device="cpu"))
-        if self.model.precision != self.training.precision:
-            object.__setattr__(self, "model", replace(self.model, precision=self.training.precision))
+        if (self.model.precision, self.model.device) != (self.training.precision, self.training.device):
+            model = replace(self.model, precision=self.training.precision, device=self.training.device)
+            object.__setattr__(self, "model", model)
         if getattr(self.model.loss, "is_sum", False):
             object.__setattr__(self, "divisor", Divisor(minibatches=self.training.accumulate))
         if isinstance(self.optimizer, Muon):

@@ -95,6 +95,15 @@ class TrainingLoop:
         for monitor, mode in [*monitors, *([(checkpoints.keep_best, checkpoints.mode)] if checkpoints else [])]:
             require_known_direction(task.metrics, monitor, mode)
 
+    @property
+    def observes_each_step(self) -> bool:
+        """Whether a user's callback must see every step. Otherwise a device may report several as one.
+
+        :meta private:
+        """
+        hooks = (type(callback).step_end for callback in self.callbacks.items.values())
+        return not all(hook.__module__.startswith("sparkdl.") for hook in hooks)
+
     def time_phase(self, name: str) -> AbstractContextManager[None]:
         """Return a context manager that times the phase `name` if profiling is enabled.
 

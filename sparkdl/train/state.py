@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -95,6 +95,42 @@ class TrainState:
     ema_decay: float | None = field(default=None, kw_only=True)
     restored_epoch: int | None = field(default=None, kw_only=True)
     stale_epochs: int = field(default=0, kw_only=True)
+    # The host's outdated value of each attribute that a device has borrowed, and the function that refreshes it.
+    _lent: dict[str, tuple[Any, Callable[[Any], None]]] = field(default_factory=dict, init=False, repr=False)
+
+    if not TYPE_CHECKING:  # type checkers should report unknown attributes
+
+        def __getattr__(self, name: str) -> Any:
+            """Take a lent attribute back from the device. Python calls this only for absent attributes."""
+            if name not in vars(self).get("_lent", ()):
+                raise AttributeError(f"'TrainState' object has no attribute {name!r}", name=name, obj=self)
+            value, refresh = self._lent[name]
+            refresh(value)
+            setattr(self, name, value)
+            return value
+
+    def lend(self, name: str, refresh: Callable[[Any], None]) -> None:
+        """Let a device own `params` or `opt_state` until the next read, which first calls `refresh` on the value.
+
+        :meta private:
+        """
+        self._lent[name] = vars(self).pop(name), refresh
+
+    def is_lent(self, name: str) -> bool:
+        """Return whether a device owns an attribute.
+
+        :meta private:
+        """
+        return name not in vars(self)
+
+    def reclaim(self, *, is_current: bool = True) -> None:
+        """Take back all lent attributes. Without `is_current`, they keep the values that the host last had.
+
+        :meta private:
+        """
+        for name, (value, _) in self._lent.items():
+            vars(self).setdefault(name, getattr(self, name) if is_current else value)
+        self._lent.clear()
 
     def copy_model_params(self) -> Array:
         """Return the weights that the fit would produce now: a copy of `params`, or their average with `ema_decay`."""

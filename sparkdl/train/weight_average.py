@@ -61,7 +61,7 @@ def update_average(
         np.add(current, params[at], out=lag[at])
     yield
     lag -= params
-    lag *= math.prod(_compute_decays(np.arange(step + 1, step + steps + 1), decay).tolist())
+    lag *= math.prod(compute_decays(np.arange(step + 1, step + steps + 1), decay).tolist())
     if LAST_STEP in state:
         state[LAST_STEP].fill(step + steps)
 
@@ -91,13 +91,13 @@ def _iter_current_lag(state: Mapping[str, Array], step: int, decay: float) -> It
         yield from ((at, lag[at]) for at in iter_block_slices(0, lag.size))
         return
     horizon = math.ceil(2 * math.log(np.finfo(lag.dtype).eps) / math.log(decay))  # older lags are negligible
-    decays = _compute_decays(np.arange(step, step - min(oldest, horizon), -1), decay)
+    decays = compute_decays(np.arange(step, step - min(oldest, horizon), -1), decay)
     factor_by_age = np.cumprod(np.append(1.0, decays)).astype(lag.dtype)
     for at in iter_block_slices(0, lag.size):
         yield at, lag[at] * factor_by_age.take(step - last_step[at], mode="clip")
 
 
-def _compute_decays(steps: Array, decay: float) -> Array:
+def compute_decays(steps: Array, decay: float) -> Array:
     """Return d_t for the given step numbers, which count from 1."""
     decays: Array = np.minimum(decay, np.square(np.square(1.0 - 1.0 / steps)))  # np.power rounds differently by CPU
     return decays

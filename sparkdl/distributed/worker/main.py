@@ -79,6 +79,7 @@ class WorkerJob:
         parts: Index of each rank's model partition. Empty if every rank holds the full model.
         all_to_all: Whether every rank exchanges messages with every other, so that all pairs connect at the start.
         writes_checkpoints: Whether the driver stores the state that the ranks report.
+        observes_each_step: Whether a user's callback must get the logs of every step.
         follows_failure: Whether an earlier launch of this fit has failed.
         remote_shapes: Shapes of the per-rank state arrays that stay on the driver, by name.
     """
@@ -90,6 +91,7 @@ class WorkerJob:
     parts: tuple[int, ...] = ()
     all_to_all: bool = field(default=False, kw_only=True)
     writes_checkpoints: bool = field(default=True, kw_only=True)
+    observes_each_step: bool = field(default=True, kw_only=True)
     follows_failure: bool = field(default=False, kw_only=True)
     remote_shapes: Mapping[str, Shape] = field(default_factory=dict, kw_only=True)
 
@@ -125,7 +127,7 @@ def run_rank(
             with member.connect(group, network, link.allgather, membership) as comm:
                 new_group = create_group_factory(member, group, network, link.allgather)
                 arrays = states[worker_job.parts[member.rank] if worker_job.parts else 0]
-                _train(worker_job, arrays, handle, comm, new_group, link)
+                _train(worker_job, arrays, handle, comm, new_group, link, network)
         except BaseException as error:
             _report_failure(link, member.size, error)
             raise
@@ -138,6 +140,7 @@ def _train(
     comm: Transport,
     new_group: NewGroup,
     driver: DriverConnection,
+    network: TransportOptions,
 ) -> None:
     run = _restore_train_state(
         StateSnapshot({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
@@ -158,6 +161,8 @@ def _train(
 
         context = WorkerContext(job.task, run, comm, worker, join_process_group, job.every_steps, own=rank_state)
         context.writes_checkpoints = job.writes_checkpoints
+        context.observes_each_step = job.observes_each_step
+        context.network = network
         driver.send(MessageKind.KERNELS, kernel_status()._asdict())
         steps = job.mode.create_worker_steps(context)
         stack.push(lambda kind, error, traceback: steps.close(error))

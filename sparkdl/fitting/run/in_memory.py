@@ -16,6 +16,7 @@ from sparkdl.data.shards.reader import Batch
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.train import FitSpec, StepResult, StepRunner, TrainingLoop, TrainState
 from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.resident import can_stay_on_device, train_alone_on_device
 from sparkdl.train.sparse.exchange import EmbeddingExchange
 from sparkdl.train.step.divisor import Divisor, sum_loss_weights
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker
@@ -40,7 +41,12 @@ def train_in_memory(
         )
     worker = ShardWorker(fit_spec, ShardReader.from_batches(fit_spec.info, train, valid), RowAssignment(0))
     with closing(worker), np.errstate(all="ignore"):
-        TrainingLoop(fit_spec, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+        loop = TrainingLoop(fit_spec, run, callbacks)
+        with loop.manage_fit_lifecycle():
+            if can_stay_on_device(fit_spec):
+                train_alone_on_device(loop, worker)
+            else:
+                loop.run_remaining_epochs(_SingleWorkerSteps(worker, run))
 
 
 @dataclass

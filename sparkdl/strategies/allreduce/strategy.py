@@ -21,6 +21,7 @@ from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.strategies.allreduce._replicas import restore_from_replica
 from sparkdl.strategies.allreduce.dense_steps import BucketedTrainer, CompressedTrainer, ShardedOptimizerTrainer
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerTrainer
+from sparkdl.strategies.allreduce.device_steps import DeviceTrainer
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
 from sparkdl.strategies.allreduce.sparse_steps import _create_embedding_trainer
 from sparkdl.strategies.base import Strategy
@@ -28,6 +29,7 @@ from sparkdl.strategies.compatibility import check_compatibility, check_fit_comp
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, TrainState
+from sparkdl.train.resident import can_stay_on_device
 
 log = logging.getLogger(__name__)
 
@@ -118,6 +120,9 @@ class AllReduce(PeerStrategy):
             return CompressedTrainer(self.algorithm, self.sync_batch_norm, context, self.compressor)
         if self.shard_optimizer:
             return ShardedOptimizerTrainer(self.algorithm, self.sync_batch_norm, context)
+        needs_host = self.shard_tables or (self.sync_batch_norm and context.comm.size > 1)
+        if can_stay_on_device(context.task) and not needs_host:
+            return DeviceTrainer(self.algorithm, context)
         if context.task.sparse_embeddings is not None:
             return _create_embedding_trainer(self.algorithm, self.sync_batch_norm, self.shard_tables, context)
         return BucketedTrainer(self.algorithm, self.sync_batch_norm, context, self.bucket_mb)

@@ -6,13 +6,13 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership
-from sparkdl.comm import Transport, allreduce
+from sparkdl.comm import Transport, TransportOptions, allreduce
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.compress import BFloat16, Compressor, Uncompressed
 from sparkdl.comm.compress.exchange import compressed_allreduce
@@ -41,6 +41,9 @@ from sparkdl.train.local_steps import EXACT_BITS
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.weight_average import select_average, without_average
+
+if TYPE_CHECKING:
+    from sparkdl.device.steps import ResidentSteps
 
 # By bits per value. None of them keeps state, so a message may cover any embedding rows, and each leaves a 0 exact.
 QUANTIZERS = {4: ScatteredQSGD(7, 128), 8: ScatteredQSGD(127), 16: BFloat16(), EXACT_BITS: Uncompressed()}
@@ -83,6 +86,11 @@ class _Members(EmbeddingExchange):
     def reduce_gradient(self, own: StepGradient) -> StepGradient:
         self._sum(own.sums.values)
         return own
+
+    def connect(self, resident: ResidentSteps, options: TransportOptions) -> None:
+        """Let the members' devices sum their gradients."""
+        if self._comm is not None:
+            resident.connect(self._comm, self._sum, options)
 
     def sum_quantized(self, vec: Array, quantizer: Compressor, seed: int, step: int) -> None:
         """Sum vec over the ranks of all replicas, in place. Only one rank of each replica sends quantized values."""
@@ -149,6 +157,10 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
             self._changed = ChangedEmbeddingRowTracker(
                 fit_spec.model, fit_spec.sparse_embeddings, run.params, self._shared
             )
+        if run.step >= strategy.start_step:
+            self._move_to_device(self._local_task)
+        if self._resident is not None:
+            self._members.connect(self._resident, context.network)
 
     def _run_step(self, epoch: int, index: int) -> StepStats:
         fit_spec = self.context.task
@@ -161,9 +173,13 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
         t = index if fit_spec.training.ema_decay else step
         steps = range(max(step - t % self._strategy.period, self._strategy.start_step), step + 1)
         period = 1 if fit_spec.training.ema_decay and index + 1 == fit_spec.steps_per_epoch else self._strategy.period
-        compute = partial(self._compute_gradient, None if self._changed is None else self._members, epoch, index)
         end_round = partial(self._communicate, self._end_round, steps)
-        stats = model_averaging.step(compute, self._update_replica, end_round, t, period)
+        if self._resident is None:
+            compute = partial(self._compute_gradient, None if self._changed is None else self._members, epoch, index)
+            stats = model_averaging.step(compute, self._update_replica, end_round, t, period)
+        else:
+            queue = partial(self._resident.compute_gradient, epoch, index)
+            stats = model_averaging.step(queue, partial(self._update_on_device, self._resident), end_round, t, period)
         self._changed_rows = None if self._changed is None else self._changed.rows
         return stats._replace(rows=fit_spec.count_rows_in_step(index))
 
@@ -223,6 +239,11 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
         if self._changed is not None and own.working is not None:
             self._changed.add(own.working)
         return self._members.reduce_gradient(own).apply(fit_spec, self.context.run)
+
+    def _update_on_device(self, resident: ResidentSteps, _: None = None) -> StepStats:
+        stats = super()._update_on_device(resident)
+        self._weight += self._local_task.divisor(stats.weight, stats.rows) / self._members.ranks.size
+        return stats
 
     def _end_round(self, steps: range) -> None:
         """Combine the workers' weights, buffers and optimizer state after `steps`, in place. Collective."""

@@ -45,7 +45,8 @@ class Replica(EmbeddingExchange):
         is_asynchronous: Whether this rank may train during an exchange.
 
     Attributes:
-        vectors: What an exchange mixes.
+        fit_spec: The fit as this replica runs it.
+        vectors: What an exchange mixes. They are the arrays of the training state, which a device may have borrowed.
         lock: Guards `vectors`.
     """
 
@@ -63,7 +64,7 @@ class Replica(EmbeddingExchange):
         tables = context.task.sparse_embeddings
         self._context = context
         self._allreduce = allreduce
-        self._fit_spec = adapt_to_replicas(context.task, context.comm.size)
+        self.fit_spec = adapt_to_replicas(context.task, context.comm.size)
         slots = [slot for _, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"]
         self.vectors = [run.params, *slots] if mixes_optimizer_state else [run.params]
         self.lock = threading.Lock()
@@ -86,6 +87,7 @@ class Replica(EmbeddingExchange):
 
     def get_state_arrays(self) -> dict[str, Array]:
         """Return the arrays that a restart needs, by name."""
+        self._context.run.reclaim()
         slots = {f"opt/{name}": slot for name, slot in self._context.run.opt_state.items()}
         rows = {"hops_left": self._hops_left, "is_changed": self._is_changed} if self.is_sparse else {}
         return {"params": self.vectors[0], **slots, **rows}
@@ -101,10 +103,11 @@ class Replica(EmbeddingExchange):
                 self._hops_left[gradient.working.rows] = self._hops
                 self._is_changed[gradient.working.rows] = True
             # An exchange may have changed the weights from which the gradient was computed.
-            return gradient._replace(params=None).apply(self._fit_spec, self._context.run)
+            return gradient._replace(params=None).apply(self.fit_spec, self._context.run)
 
     def mix(self, t: Transport, peers: Peers) -> None:
         """Mix this rank's vectors with its peers', in place. Of sparse tables, only spreading rows are mixed."""
+        self._context.run.reclaim()
         if self._nothing is None:
             self._mixer.mix(t, peers)
             return
@@ -121,6 +124,7 @@ class Replica(EmbeddingExchange):
         """
         context = self._context
         run = context.run
+        run.reclaim()
         if self._mean_step == run.step:
             return self._mean
         self._mean_step = run.step

@@ -240,13 +240,20 @@ class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
         self._changed_rows = NO_ROWS if is_sparse else None  # the mean marks the rows
         if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params
             restore_compressor_states([self._memory], context)
+        if not strategy.push_sum:  # which scales the weights around each update
+            self._move_to_device(self._replica.fit_spec)
 
     def _run_step(self, epoch: int, index: int) -> StepStats:
         run = self.context.run
-        compute = partial(self._compute_gradient, self._replica if self._replica.is_sparse else None, epoch, index)
         exchange = partial(self._communicate, self._average_with_neighbors)
         mixes_first = self._strategy.order == "combine_then_adapt"
-        stats = core.step(compute, self._update, exchange, run.step, self._period, mixes_first)
+        if self._resident is None:
+            compute = partial(self._compute_gradient, self._replica if self._replica.is_sparse else None, epoch, index)
+            stats = core.step(compute, self._update, exchange, run.step, self._period, mixes_first)
+        else:
+            queue = partial(self._resident.compute_gradient, epoch, index)
+            update = partial(self._update_on_device, self._resident)
+            stats = core.step(queue, update, exchange, run.step, self._period, mixes_first)
         if run.step % self._strategy.listen == 0:
             self._communicate(self.sync_stop_decision)
         return stats._replace(rows=self.context.task.count_rows_in_step(index))

@@ -204,7 +204,7 @@ class Progress(Callback):
             self._bar = _create_progress_bar(self._lines.out, run)
         if self._bar is not None:
             self._bar.set_postfix_str(_format_step_metrics(logs), refresh=False)
-            self._bar.update()
+            self._bar.update(run.step_in_epoch - self._bar.n)  # a device reports several steps at once
         elif self._lines.is_line_due:
             total_suffix = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
             position = f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}"

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._base.devices import require_device
 from sparkdl._base.inputs import concatenate_padded
 from sparkdl._base.resources import available_cpus
 from sparkdl._base.typing import Array
@@ -24,6 +25,7 @@ from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
+from sparkdl.train.profiling.usage import report_device
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import allocator
@@ -143,7 +145,8 @@ class ShardWorker:
         self.negatives = NegativeExchange()
         self._has_masks_by_sample = shares_negatives(task.model.loss) or task.masks_by_sample
         is_divisible = share is None and task.is_divisible and not task.model.loss.compared_rows
-        self.threads = MinibatchThreadPool(get_worker_core_count() if is_divisible else 1)
+        is_on_cpu = task.training.device == "cpu"
+        self.threads = MinibatchThreadPool(get_worker_core_count() if is_divisible and is_on_cpu else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
         self._prefetched: Sequence[Minibatch] = ()  # set by `prefetch_minibatches`
         self._prefetch_s = 0.0
@@ -196,6 +199,7 @@ class ShardWorker:
         """
         step_started = time.perf_counter()
         task = self.task
+        self.check_device()
         profile = self.create_profile_if_due()
         model = task.model if working is None else working.reduced_model
         self.threads.limit_blas(model, task.training.batch_size)  # before a teacher computes the targets
@@ -240,6 +244,15 @@ class ShardWorker:
                 rows = rows + sums.rows
         vec.set_totals(loss, weight, rows)
         return PartialResult(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
+
+    def check_device(self) -> None:
+        """Report the fit's device, if it has one. Raise ConfigError if this task cannot use it.
+
+        :meta private:
+        """
+        model = self.task.model
+        if model.device != "cpu":
+            report_device(*model.open_on_device(require_device(model.device)).describe_usage(model))
 
     def create_profile_if_due(self) -> Profile | None:
         """Return a new `Profile` if this step should be timed, and None otherwise."""
@@ -334,6 +347,7 @@ class ShardWorker:
             params: Flat parameter vector.
             outputs: Replacement forward pass, for workers that hold only part of the model.
         """
+        self.check_device()
         metrics = self.task.evaluation_metrics
         model = self.task.model
         own = self.share.valid if self.task.info.valid_rows else self.share.train
