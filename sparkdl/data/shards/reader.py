@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import pairwise
 
@@ -109,6 +109,48 @@ class ShardReader:
             return *augment(PayloadDecoder(), x, y), w
         return self._preprocess(self._train_shard._gather(index, decode=augment))
 
+    @property
+    def decoder(self) -> PayloadDecoder:
+        """Decodes the images and masks of the training rows.
+
+        :meta private:
+        """
+        return self._train_shard._decoder if self.handle.train.path else PayloadDecoder()
+
+    def read_unprocessed_batch(self, index: Array, augment: Decode | None = None) -> Batch:
+        """Read training rows with encoded labels, but leave their features as stored. The rows must be in a file.
+
+        :meta private:
+        """
+        rows = self._train_shard._gather(index, decode=augment)
+        return rows.x, self.info.encode_stored_labels(rows.y), rows.w
+
+    def read_uncached_batch(self, index: Array) -> Batch:
+        """Do as `read_training_batch` does, without filling the cache, for a caller that keeps the rows itself.
+
+        :meta private:
+        """
+        if not self.handle.train.path:
+            return self.read_training_batch(index)
+        return self._preprocess(self._train_shard.gather(index))
+
+    def list_rows_in_file_order(self) -> Array:
+        """Return the indices of all training rows, in the order in which they are read fastest.
+
+        :meta private:
+        """
+        return np.argsort(self._train_shard._order) if self.handle.train.path else np.arange(self.train_rows)
+
+    def cache_training_rows(self, max_bytes: int, map_chunks: Callable[..., Iterable[Batch]]) -> None:
+        """Keep the preprocessed training rows if they take at most `max_bytes`. `map_chunks` may be a parallel `map`.
+
+        :meta private:
+        """
+        if self.handle.train.path and self.__dict__.get("_cached_train_rows") is None:
+            file_bytes = self.handle.train.bytes
+            rows = self._preprocess_shard_if_cacheable(self._train_shard, file_bytes, max_bytes, map_chunks)
+            self._cached_train_rows = rows
+
     def iter_training_batches(self, rows: int) -> Iterator[Batch]:
         """Read all training rows of the shard in a fixed order.
 
@@ -177,15 +219,22 @@ class ShardReader:
     def _cached_validation_rows(self) -> Batch | None:
         return self._preprocess_shard_if_cacheable(self._validation_shard, self.handle.valid.bytes)
 
-    def _preprocess_shard_if_cacheable(self, shard: Shard, file_bytes: int) -> Batch | None:
+    def _preprocess_shard_if_cacheable(
+        self,
+        shard: Shard,
+        file_bytes: int,
+        max_bytes: int | None = None,
+        map_chunks: Callable[..., Iterable[Batch]] = map,
+    ) -> Batch | None:
         """Preprocess all rows of a shard for caching across epochs. Return None if the shard is empty or too large."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
         has_bags = any(part.sparse and part.size for part in getattr(info.shape, "parts", ()))
         expansion = BAG_EXPANSION if has_bags else 0 if info.max_batch_rows is None else LIST_EXPANSION
-        if not 0 < shard.rows * width + expansion * file_bytes <= limit_cache_bytes(KEPT_BYTES):
+        if not 0 < shard.rows * width + expansion * file_bytes <= limit_cache_bytes(max_bytes or KEPT_BYTES):
             return None
-        x, y, w = zip(*map(self._preprocess, shard.iter_row_batches(CHUNK_ROWS)), strict=True)
+        chunks = np.split(np.arange(shard.rows), range(CHUNK_ROWS, shard.rows, CHUNK_ROWS))
+        x, y, w = zip(*map_chunks(lambda index: self._preprocess(shard.gather(index)), chunks), strict=True)
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
     def _preprocess(self, rows: RawRowArrays) -> Batch:

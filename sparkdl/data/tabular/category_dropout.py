@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 
@@ -21,6 +22,18 @@ MIN_COMPANION_RATE = 0.25  # new numbers and later dates are common, so the netw
 LATER_RATE = 0.25  # of the rows, that imitate later ones
 MIN_MARKED_RATE = 0.06  # the same if later rows are marked; more would cost the other rows accuracy
 MARKED_ROWS = 300  # per epoch, which a small table needs to learn from
+
+
+class HidingDraw(NamedTuple):
+    """What happens to a row whose random uint64 is below `threshold`.
+
+    The inputs `unseen` become UNSEEN at most, the inputs `zeroed` become 0, and the times `blurred` move.
+    """
+
+    threshold: int
+    unseen: list[int]
+    zeroed: list[int]
+    blurred: list[tuple[TimeFeatureEncoder, slice]]
 
 
 class CategoryDropout:
@@ -91,10 +104,23 @@ class CategoryDropout:
             assert self._statistics is not None
             self._statistics.hide(x, name, row[position == own])
 
+    def list_draws(self) -> list[HidingDraw]:
+        """Describe what `apply` does with each of a row's random numbers. The last one makes the row a later one."""
+        hidden = {} if self._statistics is None else self._statistics._hidden_positions
+        keyed = {own: hidden[name].tolist() for name, own in self._keyed.items()}
+        pairs = enumerate(zip(self._thresholds.tolist(), self._columns.tolist(), strict=True))
+        draws = [HidingDraw(threshold, [column], keyed.get(i, []), []) for i, (threshold, column) in pairs]
+        periods = [position for name in self._periods for position in hidden[name].tolist()]
+        times = self._times if self._later_rate else []
+        return [*draws, HidingDraw(int(self._later_rate * 2**64), self._dates, periods, times)]
+
+    def draw_keys(self, epoch: int) -> Array:
+        """Return an epoch's uint64 key of each of `list_draws`. A random number is `mix64(key + row * GOLDEN)`."""
+        return _draw_column_keys(self._seed, epoch, len(self._columns) + 1)
+
     def _imitate_later_rows(self, x: Array, rows: Array, epoch: int) -> None:
         """Hide the periods and blur the dates of some rows, in place. One draw moves all times together."""
-        key = _draw_column_keys(self._seed, epoch, len(self._columns) + 1)[-1]
-        draws = mix64(rows.astype(np.uint64) * GOLDEN + key) / (self._later_rate * 2.0**64)
+        draws = mix64(rows.astype(np.uint64) * GOLDEN + self.draw_keys(epoch)[-1]) / (self._later_rate * 2.0**64)
         later = np.flatnonzero(draws < 1)
         for name in self._periods:
             assert self._statistics is not None

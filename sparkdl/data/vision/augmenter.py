@@ -43,11 +43,13 @@ class Augmenter:
 
     def __call__(self, rows: Array, epoch: int, decoder: PayloadDecoder, x: Array, y: Array) -> tuple[Array, Array]:
         """Decode and augment stored features and labels, possibly in place. `rows` (N,) index the whole dataset."""
-        draws = draw_for_steps(self.steps, self.seed, epoch, rows)
+        return self.apply(draw_for_steps(self.steps, self.seed, epoch, rows), decoder, x, y)
+
+    def apply(self, draws: Draws, decoder: PayloadDecoder, x: Array, y: Array) -> tuple[Array, Array]:
+        """Decode stored features and labels, and apply some steps with their random numbers, possibly in place."""
         if isinstance(self.info.preprocess, TableEncoder):
             return self._augment_columns(self.info.preprocess, x, draws), y
-        # Other per-pixel labels than masks describe the fitted image, so only that one can be cropped.
-        if decoder.has_originals and (decoder.mask or self._label_axis is None):
+        if self.crops_originals(decoder):
             x, y, draws = _crop_originals(decoder, x, y, draws)
         else:
             x, y = decoder.decode(x, y)
@@ -55,20 +57,25 @@ class Augmenter:
             x = np.moveaxis(apply_steps(np.moveaxis(x, 1, 3), draws), 3, 1)
         else:
             x = apply_steps(x, draws)
-        return x, y if self._label_axis is None else self._move_labels(y, self._label_axis, draws)
+        return x, y if self.label_axis is None else self._move_labels(y, self.label_axis, draws)
+
+    def crops_originals(self, decoder: PayloadDecoder) -> bool:
+        """Return whether the first random resized crop applies while decoding, before the other steps."""
+        # Other per-pixel labels than masks describe the fitted image, so only that one can be cropped.
+        return decoder.has_originals and (decoder.mask is not None or self.label_axis is None)
 
     def list_objections(self, has_real_targets: bool, safe: Sequence[Augmentation]) -> Iterator[str]:
         """Yield a warning if some steps may invalidate the label. The kinds of the `safe` steps are known not to."""
         label = f"the label {self.info.spec.label_name!r}"
         shape = self.info.target_shape
-        if self._label_axis is not None:
+        if self.label_axis is not None:
             if unknown := [s for s in self.steps if not _moves_labels(s) and type(s) not in AUGMENTATIONS.values()]:
                 yield (
                     f"training.augment: {_name(unknown)} changes the images, but not {label}, which has a value per "
                     "pixel. Define the method transform_labels, which returns the labels unchanged if no pixel moves"
                 )
             # Two real values per pixel are usually a direction, as in optical flow.
-            may_be_invalid = has_real_targets and len(shape) == 3 and shape[0 if self._label_axis else 2] == 2
+            may_be_invalid = has_real_targets and len(shape) == 3 and shape[0 if self.label_axis else 2] == 2
         else:
             may_be_map = len(shape) > 1 or (bool(shape) and shape[0] % np.prod(self._size) == 0)
             may_be_invalid = has_real_targets or (may_be_map and not self.info.spec.tags)
@@ -87,7 +94,7 @@ class Augmenter:
         return (shape[1], shape[2]) if self.channels_first else (shape[0], shape[1])
 
     @cached_property
-    def _label_axis(self) -> int | None:
+    def label_axis(self) -> int | None:
         """The axis of a per-pixel label at which its height and width begin, or None for any other label."""
         shape = self.info.target_shape
         if len(shape) not in (2, 3) or isinstance(self.info.preprocess, TableEncoder):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -12,13 +11,13 @@ import numpy as np
 from sparkdl._base.typing import Array
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.tabular.category_dropout import CategoryDropout
-from sparkdl.nn import Ctx
+from sparkdl.nn import Ctx, Loss
 from sparkdl.nn.model import Objective
 from sparkdl.nn.row_sample import RowSample
 from sparkdl.train.config import FitSpec
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step.distillation import Teacher
-from sparkdl.train.step.mixup import draw_mixup_coefficients
+from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
 
 SAMPLED_ROWS = 17  # random stream ID in the seed tuple (seed, stream, epoch, step)
 
@@ -30,6 +29,27 @@ class Minibatch(NamedTuple):
     y: Array
     w: Array | None
     objective: Objective | None = None
+
+
+class MixupLoss(NamedTuple):
+    """The objective of one minibatch under mixup."""
+
+    coefficients: MixupCoefficients
+    loss: Loss
+
+    def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        return self.coefficients.loss(self.loss, z, y, w)
+
+
+class DistillationLoss(NamedTuple):
+    """The objective of one minibatch, for which a teacher has computed the soft `targets`."""
+
+    teacher: Teacher
+    loss: Loss
+    targets: Array
+
+    def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        return self.teacher.loss(self.loss, self.targets, z, y, w)
 
 
 class BatchHook:
@@ -83,7 +103,7 @@ class _Mixup(BatchHook):
 
     def transform(self, batch: Minibatch, rows: Array, epoch: int) -> Minibatch:
         mixed = draw_mixup_coefficients(self._alpha, self._fit_spec.training.seed, epoch, rows)
-        return batch._replace(x=mixed.mix_inputs(batch.x), objective=partial(mixed.loss, self._fit_spec.model.loss))
+        return batch._replace(x=mixed.mix_inputs(batch.x), objective=MixupLoss(mixed, self._fit_spec.model.loss))
 
 
 class _Distill(BatchHook):
@@ -101,7 +121,7 @@ class _Distill(BatchHook):
             targets = self._teacher.compute_soft_targets(batch.x)
         else:
             targets = self._look_up_targets(batch.x, rows - self._rows.start)
-        return batch._replace(objective=partial(self._teacher.loss, self._fit_spec.model.loss, targets))
+        return batch._replace(objective=DistillationLoss(self._teacher, self._fit_spec.model.loss, targets))
 
     def _look_up_targets(self, x: Array, positions: Array) -> Array:
         if self._targets is None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import Loss
 
 MIXUP = 4  # random stream ID in the seed tuple (seed, stream, epoch, row)
@@ -42,7 +43,7 @@ def draw_mixup_coefficients(alpha: float, seed: int, epoch: int, rows: Array) ->
 
     `rows` (N,) holds the rows' indices in the whole dataset, which seed the draws.
     """
-    generators = (np.random.default_rng((seed, MIXUP, epoch, row)) for row in rows.tolist())
+    generators = (create_generator(seed, MIXUP, epoch, row) for row in rows.tolist())
     drawn = [(rng.beta(alpha, alpha), rng.random()) for rng in generators]
     share, sort_key = np.array(drawn, np.float64).reshape(len(rows), 2).T
     order = np.argsort(sort_key, kind="stable")
