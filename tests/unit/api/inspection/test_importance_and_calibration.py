@@ -55,7 +55,8 @@ def test_importance_equals_the_expected_error_increase(linear_rows: pa.Table) ->
     means = {name: mean for name, mean, _ in output.list_feature_importances()}
     assert means["a"] == pytest.approx(18, rel=0.08)
     assert means["b"] == pytest.approx(2, rel=0.08)
-    assert means["c"] == 0
+    # A row may round differently in another batch. Predictions below 16 err by at most 2e-6 in float32.
+    assert means["c"] == pytest.approx(0, abs=2e-6**2)
     assert all(0 < spread < 0.1 * mean for _, mean, spread in output.list_feature_importances()[:2])
     assert output.columns == model.importance(linear_rows, repeats=4, workers=2).columns
     some = model.importance(linear_rows, metric="mae", repeats=1, rows=500, workers=2)
