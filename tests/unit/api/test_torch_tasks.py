@@ -247,5 +247,6 @@ def test_no_kernel_is_loaded_while_an_export_replaces_builtins():
 
 @pytest.mark.filterwarnings("ignore")
 def test_torchscript_is_refused_by_name():
+    scripted = torch.jit._script.script(nn.Linear(4, 2))  # PyTorch 2.16 has no public function for this
     with pytest.raises(ValueError, match="TorchScript"):
-        fit(ROWS, torch.jit.script(nn.Linear(4, 2)), sparkdl.DataSpec(["x"], "y"))
+        fit(ROWS, scripted, sparkdl.DataSpec(["x"], "y"))

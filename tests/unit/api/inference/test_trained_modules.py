@@ -495,7 +495,7 @@ def test_refusals_name_the_cause_and_the_remedy(tmp_path):
         (nn.Conv2d(3, 2, 1), {}, "example="),
         (nn.Embedding(3, 2), {}, "example="),
         (Function(lambda z: z if z.sum() > 0 else -z), {}, "(?s)control flow.*predict_batch_udf"),
-        (torch.jit.script(linear), {}, "(?s)TorchScript.*predict_batch_udf"),
+        (torch.jit._script.script(linear), {}, "(?s)TorchScript.*predict_batch_udf"),
         (linear.state_dict(), {}, "load_state_dict"),
         (tmp_path / "weights.pt", {}, "load_state_dict"),
         (linear, {"spec": {"standardize": True}}, "data.mean"),
