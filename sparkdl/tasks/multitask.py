@@ -15,7 +15,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.mixed import fold_class
 from sparkdl.data.spec import MULTITASK
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, SoftmaxCrossEntropy, Standardized
+from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, Model, SoftmaxCrossEntropy, Standardized
 from sparkdl.nn.losses.basic import Head
 from sparkdl.nn.losses.multitask import MultiTask, list_heads
 from sparkdl.nn.losses.standardized import has_affine_output, replace_innermost_loss, unwrap_loss
@@ -82,6 +82,11 @@ class SeveralLabels(Task):
         labels = tuple(zip(list_heads(loss), _list_classes(data), strict=True))
         targets = tuple(name for head, classes in labels for name in _name_outputs(head.name, classes))
         return _LabelsDecoder(shape, targets=targets, heads=labels)
+
+    def build_extractor(self, net: Network, data: DataInfo) -> tuple[Model, Array, DataInfo]:
+        model, params, data = super().build_extractor(net, data)
+        spec = replace(data.spec, task=None, label=None, label_tasks={}, label_classes={})
+        return model, params, replace(data, spec=spec)
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         parts: list[Array | list[float]] = []

@@ -93,6 +93,20 @@ def test_a_saved_model_predicts_evaluates_and_trains_on(model, tmp_path):
     assert fit_quickly(ROWS[ROWS.plan != "basic"], None, weights=loaded).targets == TARGETS
 
 
+def test_embeddings_are_the_inputs_of_the_output_layer(tmp_path):
+    net = nn.Sequential((nn.Dense(3), nn.Tanh(), nn.Dense(2)))
+    rows = pd.DataFrame({"x": np.linspace(-1, 1, 40), "flag": [True, False] * 20, "amount": np.arange(40) / 7})
+    spec = sparkdl.DataSpec(["x"], task={"flag": "classification", "amount": "regression"}, standardize=False)
+    model = sparkdl.fit(rows, net, spec, training={"epochs": 1}, workers=1)
+    weights = model.model.layout.view_by_name(model.params)
+    expected = np.tanh(rows[["x"]].to_numpy() @ weights["dense_0/W"] + weights["dense_0/b"])
+    np.testing.assert_allclose(model.embed(rows), expected, atol=1e-6)
+    model.save(tmp_path / "model")
+    rows.to_parquet(tmp_path / "rows.parquet")
+    require_success("predict", tmp_path / "model", tmp_path / "rows.parquet", tmp_path / "out.parquet", "--embeddings")
+    np.testing.assert_allclose(np.stack(pd.read_parquet(tmp_path / "out.parquet")["embedding"]), expected, atol=1e-6)
+
+
 def test_explanations_add_up_and_the_rest_is_refused_by_name(model, tmp_path):
     why = model.explain(ROWS[:3], target="clicked")
     np.testing.assert_allclose(why.values.sum(axis=1) + why.baseline, model.predict(ROWS[:3])[:, 0], atol=1e-5)
