@@ -146,12 +146,18 @@ def require_device(setting: Device, rank: int = 0) -> AssignedDevice:
     return AssignedDevice("cpu" if setting == "torch:cpu" else f"cuda:{index}", slot.share / sharers, address)
 
 
-@functools.cache
-def _count_devices(setting: Device) -> int:
+def import_torch() -> Any:
+    """Return the module `torch`, or raise ConfigError."""
     try:
         import torch
     except Exception as error:  # also a library that does not load
         raise ConfigError(f"PyTorch cannot be imported ({error}). {INSTALL}") from error
+    return torch
+
+
+@functools.cache
+def _count_devices(setting: Device) -> int:
+    torch = import_torch()
     if setting == "torch:cpu":
         return 1
     if not torch.backends.cuda.is_built():
@@ -182,7 +188,7 @@ def _locate_address(address: str, count: int) -> int:
         return int(address)
     if address.startswith("GPU-"):
         for index in range(count):
-            if f"GPU-{sys.modules['torch'].cuda.get_device_properties(index).uuid}".startswith(address):
+            if f"GPU-{import_torch().cuda.get_device_properties(index).uuid}".startswith(address):
                 return index
     raise ConfigError(
         f"Spark has assigned the GPU {address!r}, which is none of the {count} that PyTorch sees "

@@ -7,7 +7,15 @@ import resource
 import socket
 from typing import NamedTuple, cast
 
-from sparkdl._base.devices import Device, DeviceSlot, get_device_slot, has_gpu_driver, require_device, use_device_slot
+from sparkdl._base.devices import (
+    Device,
+    DeviceSlot,
+    get_device_slot,
+    has_gpu_driver,
+    import_torch,
+    require_device,
+    use_device_slot,
+)
 from sparkdl.backends.base import Backend
 from sparkdl.errors import ConfigError
 
@@ -54,8 +62,7 @@ def try_device(setting: Device, task: int = 0) -> Gpus | str:
     """Multiply two small matrices on this worker's device. Return the host's devices, or what has gone wrong."""
     try:
         name = require_device(setting).name
-        import torch
-
+        torch = import_torch()
         ones = torch.ones(8, 8, device=name)
         if (total := float((ones @ ones).sum())) != 8**3:
             raise RuntimeError(f"a product gave {total} instead of {8**3}")

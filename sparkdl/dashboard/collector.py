@@ -111,6 +111,7 @@ class Collector(Callback):
     def record_fit_metadata(self, fit_spec: FitSpec, settings: Mapping[str, Any]) -> None:
         """Record the network, data and hyperparameters of the fit."""
         self._about = describe_fit(fit_spec.model, fit_spec.info, settings)
+        self._workers.has_devices = fit_spec.training.device != "cpu"
 
     def record_outcome(self, outcome: Mapping[str, Any], *, stop_reason: str | None = None) -> None:
         """Record the saved epoch, its metrics and the verdict of the finished fit."""

@@ -34,6 +34,7 @@ class WorkerTimeline:
 
     def __init__(self, capacity: int = 60) -> None:
         self.capacity = capacity
+        self.has_devices = False  # a reused worker still reports the device of an earlier fit
         self._interval = MIN_INTERVAL_S
         self._warm_at = np.inf
         self._table: ResourceUsageByRank | None = None
@@ -90,7 +91,7 @@ class WorkerTimeline:
             "cpu": _round_to_list(spent[:, CPU]),
             "sent_per_s": _round_to_list(spent[:, SENT] / elapsed, 0),
             "memory": _round_to_list(table.spent[:, MEMORY], 0),
-            **({"devices": [each and each._asdict() for each in table.devices]} if any(table.devices) else {}),
+            **({"devices": [each and each._asdict() for each in table.devices]} if self.has_devices else {}),
             "course": ["".join(map(str, row)) for row in digits.tolist()],
             "course_times": _round_to_list(np.array([snapshot.time - began for snapshot in self._timeline]), 1),
         }

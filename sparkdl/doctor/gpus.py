@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from pyspark import SparkContext
 
-from sparkdl._base.devices import ASSIGN, DeviceSlot, read_task_address, use_device_slot
+from sparkdl._base.devices import ASSIGN, DeviceSlot, import_torch, read_task_address, use_device_slot
 from sparkdl.backends.gpus import Gpus, try_device
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.doctor.findings import CheckResult
@@ -68,6 +68,5 @@ def _inspect_gpu(numbers: Iterable[int]) -> Iterator[tuple[str, tuple[Gpus, str]
     if isinstance(found, str):
         yield place, found
     else:
-        import torch
-
+        torch = import_torch()
         yield place, (found, f"PyTorch {torch.__version__} and CUDA {torch.version.cuda}")

@@ -19,9 +19,7 @@ def claim_devices(fit_spec: FitSpec) -> AbstractContextManager[None]:
 
 def release_device(model: TrainedModel) -> TrainedModel:
     """Return a model that scores with NumPy."""
-    if getattr(model.model, "device", "cpu") == "cpu":
-        return model
-    return replace(model, model=replace(model.model, device="cpu"))
+    return model if model.model.device == "cpu" else replace(model, model=replace(model.model, device="cpu"))
 
 
 def summarize_devices(usage: ResourceUsageByRank | None) -> dict[str, Any]:

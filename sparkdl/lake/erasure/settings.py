@@ -24,7 +24,7 @@ RESTORED = (
     *("evaluation.holdout", "evaluation.holdout_fraction", "evaluation.confidence"),
     *("lake.label_delay", "registry.optimizer_state"),
 )
-CURRENT = ("data.options", "training.workers", "training.backend", "training.dashboard")
+CURRENT = ("data.options", "training.workers", "training.backend", "training.device", "training.dashboard")
 # These cannot be restored, because the data and the cluster are today's, but they affect the model.
 COMPARED = ("lake.sql", "lake.path", "lake.table", "lake.format", "lake.events", "strategy")
 

@@ -212,6 +212,7 @@ def plan_checkpoints(
 ) -> CheckpointPlan:
     """Plan the checkpoints of one of this run's fits, and delete those of runs with other data or settings."""
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
+    settings["training"].pop("device", None)  # a run may continue on another
     data = manifest.to_json() | {"version": None}
     del data["file_ids"]  # the digests cover them
     if not data["splits"]:  # a stored identity lacks the key if no rows are held out
