@@ -77,7 +77,7 @@ def _corrupt(layer: Any, x: Tensor, values: Tensor, states: Tensor, c: Pass) -> 
 
 
 def _draw_uniform(x: Tensor, count: int, c: Pass) -> Tensor:
-    """Draw the numbers (N, count) of the NumPy version, which hashes each row, so that any worker adds the same noise."""
+    """Draw the numbers (N, count) of the NumPy version, which hashes each row so that all workers agree."""
     (key,) = c.stage_context(lambda ctx: (sys.modules[DENOISING].draw_noise_key(ctx).view(np.int64),))
     word_keys = mix64(GOLDEN * np.arange(1, x.shape[1] + 1, dtype=np.uint64))
     counters = GOLDEN * np.arange(1, (count + 1) // 2 + 1, dtype=np.uint64)

@@ -63,7 +63,8 @@ def _encode(layer: NextItem, p: Tensors, inputs: Tensor, is_real: Tensor, c: Pas
         others = (is_real.sum(1, dtype=c.dtype) - 1).clamp(min=1)
         return (h.sum(1, keepdim=True) - h) * others.rsqrt()[:, None, None]
     h = _apply(layer, "input", p, h + p["positions"][: h.shape[1]], c).to(c.dtype)
-    attended = F.scaled_dot_product_attention(*_apply(layer, "qkv", p, h, c)[:, None].chunk(3, 3), is_causal=True)
+    q, k, v = _apply(layer, "qkv", p, h, c)[:, None].chunk(3, 3)
+    attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
     pooled = h.cumsum(1) * c.tensor(np.arange(1, h.shape[1] + 1)[:, None] ** -0.5)
     return pooled + _apply(layer, "out", p, attended[:, 0], c) + h
 

@@ -133,8 +133,8 @@ def _join(tensors: Sequence[Tensor], axis: int) -> Tensor:
 
 
 def _list_inputs(columns: Sequence[_ColumnLayout]) -> Array:
-    return np.r_[tuple(each.inputs for each in columns)]
+    return np.asarray(np.r_[tuple(each.inputs for each in columns)])
 
 
 def _list_outputs(columns: Sequence[_ColumnLayout]) -> Array:
-    return np.r_[tuple(each.outputs for each in columns)]
+    return np.asarray(np.r_[tuple(each.outputs for each in columns)])
