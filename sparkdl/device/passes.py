@@ -76,7 +76,7 @@ class HostRows:
         return HostRows(self.host.map(lambda x: x.reshape(len(x), *shape[1:])))
 
 
-Rows = Tensor | HostRows
+type Rows = Tensor | HostRows
 
 
 @dataclass
