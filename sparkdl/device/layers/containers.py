@@ -102,6 +102,7 @@ def _run_child(layer: nn.Layer, p: Tensors, x: Rows, c: Pass) -> Rows:
 
 
 def _run_chain(layer: nn.Sequential, p: Tensors, x: Rows, c: Pass) -> Rows:
+    """Run the layers on whole rows. `trim` does not change the result, and its groups of rows would not repeat."""
     for name, inner in move_relu_after_pooling(assign_layer_names(layer.layers)):
         x = _run_child(inner, p.get(name, {}), x, c)
     return x

@@ -52,7 +52,9 @@ def _convolve_transposed(layer: nn.Conv2DTranspose, p: Tensors, x: Tensor, c: Pa
     inner = [max(0, min(sides)) for sides in crops]
     W = p["W"].unflatten(3, (layer.groups, -1)).transpose(2, 4).flatten(3)  # (kh, kw, F / groups, C)
     y = F.conv_transpose2d(x.movedim(-1, 1), _to_filters(W), None, win.stride, inner, 0, layer.groups, win.dilation)
-    y = pad_axes(y.movedim(1, -1), [(n - before, n - after) for n, (before, after) in zip(inner, crops, strict=True)])
+    y = pad_axes(y.movedim(1, -1), [(0, max(0, -after)) for _, after in crops])  # outputs that no input reaches
+    top, left = (before - n for n, (before, _) in zip(inner, crops, strict=True))
+    y = y[:, top : top + shape[0], left : left + shape[1]]
     return y + p["b"].to(y.dtype) if layer.bias else y
 
 

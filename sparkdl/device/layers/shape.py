@@ -26,7 +26,7 @@ def to_exact_tensor(x: Rows, c: Pass) -> Tensor:
 
 
 def pad_axes(x: Tensor, pads: Sequence[Sequence[int]], value: float = 0.0) -> Tensor:
-    """Pad the axes from 1 on by (before, after) each. Negative sizes crop."""
+    """Pad the axes from 1 on by (before, after) each."""
     sides = [side for pair in reversed(pads) for side in pair]
     return F.pad(x, [0, 0] * (x.ndim - 1 - len(pads)) + sides, value=value) if any(sides) else x
 

@@ -170,6 +170,7 @@ def fuse_convolutions_with_pooling(named_layers: Sequence[tuple[str, Layer]]) ->
 
 
 def move_relu_after_pooling(named_layers: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
+    """Swap each ReLU with the max pooling after it, in place. The result is the same, from fewer values."""
     for i in range(1, len(named_layers) - 1):
         before, layer, after = (part for _, part in named_layers[i - 1 : i + 2])
         if isinstance(layer, ReLU) and isinstance(after, MaxPool2D) and not isinstance(before, BatchNorm):
