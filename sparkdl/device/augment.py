@@ -48,11 +48,11 @@ class Scaling:
     """A `Preprocess` that keeps no padding, as one multiply-add that also converts the stored type."""
 
     def __init__(self, preprocess: Preprocess, stored: np.dtype[Any], device: torch.device) -> None:
-        mean, std = (0.0, 1.0) if preprocess.mean is None else (preprocess.mean, preprocess.std)
-        offset = -np.atleast_1d(mean) / std
+        std = np.ones(1) if preprocess.std is None else np.atleast_1d(preprocess.std)
+        offset = np.zeros(1) if preprocess.mean is None else -preprocess.mean / std
         work = np.result_type(stored, np.float64 if np.abs(offset).max() > MAX_FLOAT32_MEAN else preprocess.dtype)
         self._offset = upload(offset.astype(work), device)
-        self._factor = upload((preprocess.scale / np.atleast_1d(std)).astype(work), device)
+        self._factor = upload((preprocess.scale / std).astype(work), device)
         self._dtype = getattr(torch, preprocess.dtype)
 
     def __call__(self, x: Tensor) -> Tensor:

@@ -60,7 +60,10 @@ class DeviceSum(ABC):
         """Block until the current stream has finished, or has reached `event`. Raise CommError if a rank has failed."""
 
     def close(self, error: BaseException | None) -> None:  # noqa: B027
-        """Release the connections. After an `error`, queued sums are aborted instead of awaited."""
+        """Release the connections, which aborts unfinished sums. Without an `error`, the ranks must have met before.
+
+        A barrier after the last `wait` suffices: a sum that has ended here may still be running on another rank.
+        """
 
 
 def create_device_sum(
@@ -142,8 +145,6 @@ class _GroupSum(DeviceSum):
         self._run(self._check_group)
 
     def close(self, error: BaseException | None) -> None:
-        if error is None and self._in_flight:
-            self.wait(self._in_flight[-1])
         self._in_flight.clear()
         if self._group is None:
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -31,7 +32,8 @@ class Minibatch(NamedTuple):
     objective: Objective | None = None
 
 
-class MixupLoss(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class MixupLoss:
     """The objective of one minibatch under mixup."""
 
     coefficients: MixupCoefficients
@@ -41,7 +43,8 @@ class MixupLoss(NamedTuple):
         return self.coefficients.loss(self.loss, z, y, w)
 
 
-class DistillationLoss(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class DistillationLoss:
     """The objective of one minibatch, for which a teacher has computed the soft `targets`."""
 
     teacher: Teacher

@@ -1,5 +1,6 @@
 """Sums of device vectors over ranks. Gloo runs the code that NCCL runs on GPUs."""
 
+import signal
 import threading
 from functools import partial
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from sparkdl.comm import CommError, allreduce, barrier  # noqa: E402
 from sparkdl.comm.transport.errors import OperationTimeout, RendezvousError  # noqa: E402
 from sparkdl.device import collectives  # noqa: E402
 from tests.support.devices import DEVICE  # noqa: E402
-from tests.support.ranks import SOON_S, group, options_of, run  # noqa: E402
+from tests.support.ranks import SOON_S, Processes, group, options_of, run  # noqa: E402
 
 pytestmark = pytest.mark.long
 
@@ -120,6 +121,24 @@ def test_a_failed_rank_ends_the_sums_of_the_others(size, backend, closes_group):
     connected = threading.Barrier(size, timeout=SOON_S)
     with group("tcp", size) as transports:
         run(transports, work)
+
+
+def sum_for_ever(comm, say):
+    total = create_sum(comm, CPU, "gloo")
+    total.allreduce(torch.zeros(1000))
+    say("summing")
+    while True:
+        total.allreduce(torch.zeros(1000))
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_a_lost_process_ends_the_sums_of_the_others(how):
+    with Processes(3, sum_for_ever, timeout_s=5.0) as ranks:
+        assert [ranks.heard(rank, 300) for rank in range(3)] == ["summing"] * 3
+        ranks.signal(2, how)
+        for error in map(ranks.heard, range(2)):
+            assert isinstance(error, CommError)
+            assert error.culprit == 2
 
 
 def test_a_live_rank_that_never_sums_times_out():
