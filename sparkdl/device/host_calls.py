@@ -1,6 +1,6 @@
 """The methods of a `Model` that has a device, between NumPy arrays.
 
-Every strategy and finisher can run on these, at the cost of copying the weights in each call. `steps.py` is the fast path.
+Every strategy can run on these, at the cost of copying the weights in each call. `steps.py` is the fast path.
 """
 
 from __future__ import annotations

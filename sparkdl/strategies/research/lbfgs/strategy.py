@@ -72,6 +72,8 @@ class LBFGS(PeerStrategy):
         """
         rows = max(1, task.info.train_rows)
         training = replace(task.training, batch_size=rows, accumulate=1, steps_per_epoch=None)
+        if training.device != "cpu" and training.precision == "auto":  # a line search compares nearly equal losses
+            training = replace(training, precision="float32")
         return replace(task, training=replace(training, embedding_updates="dense"))
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
@@ -113,7 +115,7 @@ class LBFGS(PeerStrategy):
 
 def _check_model_is_deterministic(fit_spec: FitSpec, params: Array) -> None:
     """Raise ConfigError if any layer, including a custom one, draws random numbers or keeps running statistics."""
-    model = fit_spec.model
+    model = replace(fit_spec.model, device="cpu")  # a device would draw its seed from the generator
     rng = np.random.default_rng(0)
     initial_state = rng.bit_generator.state
     if not getattr(model.net, "pads_inputs", False):  # such a network takes no zeros, and declares its randomness
