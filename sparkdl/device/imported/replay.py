@@ -44,7 +44,7 @@ def replay_steps(interpreter: Interpreter, values: dict[str, Any], c: Pass) -> N
         args = call.fixed.copy()
         for i, get in call.getters:
             args[i] = get(values)
-        draws_on_host = call.is_random and rng is not None and c.has_noise and not tree_any(_needs_gradient, args)
+        draws_on_host = call.is_random and rng is not None and not tree_any(_needs_gradient, args)
         if draws_on_host or call.step.operator in ON_HOST:
             y = _run_on_host(call.step.operator, args, rng, c)
         else:
