@@ -15,7 +15,6 @@ from torch import Tensor
 from sparkdl.device.imported.table import ADAPTERS, Operator, adapts, find_in_torch, widen
 from sparkdl.device.lowering import run_layer
 from sparkdl.device.passes import Pass
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.operators.linear import build_param_tree
@@ -95,7 +94,7 @@ def _batch_norm(c: Pass, x: Tensor, weight: Any, bias: Any, mean: Any, var: Any,
     training, momentum, eps, relu = args
     given = {"gamma": (weight, 1), "beta": (bias, 0), "mean": (mean, 0), "var": (var, 1)}
     create = partial(torch.full, x.shape[1:2], dtype=c.dtype, device=c.device)
-    p = ParamTree({name: create(fill) if value is None else value.to(c.dtype) for name, (value, fill) in given.items()})
+    p = {name: create(fill) if value is None else value.to(c.dtype) for name, (value, fill) in given.items()}
     inner = replace(c, ctx=c.ctx._replace(train=training), buffers={}, proposals={})
     y = run_layer(BatchNorm(1 - momentum, eps), p, x.movedim(1, -1), inner).movedim(-1, 1)
     c.is_capturable &= inner.is_capturable
