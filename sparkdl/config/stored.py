@@ -34,8 +34,16 @@ def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
         with suppress(ConfigError):
             section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))
             table[name] = _add_missing(table.get(name, {}), SCHEMA.dump(section, key.kind))
-    table.get("training", {}).pop("device", None)  # a run may continue on another
-    return dict(json.loads(json.dumps(stringify_non_finite(table), default=str)))
+    return drop_device_keys(json.loads(json.dumps(stringify_non_finite(table), default=str)))
+
+
+def drop_device_keys(table: dict[str, Any]) -> dict[str, Any]:
+    """Remove from a dumped configuration, in place, what matters only to GPUs. A run may continue on either device."""
+    table.get("training", {}).pop("device", None)
+    omitted = table.get("omitted", {})
+    if omitted.get("training", {}).pop("precision", None) and not omitted["training"]:
+        del omitted["training"]
+    return table
 
 
 def _add_missing(stored: Any, complete: Any) -> Any:

@@ -18,6 +18,7 @@ from sparkdl._base.devices import require_device
 from sparkdl.api.sources import create_backend
 from sparkdl.doctor import check_cluster_readiness
 from sparkdl.errors import ConfigError
+from sparkdl.tuning import search
 from tests.support.reference import blobs
 from tests.support.spark_processes import FREE_CONNECT_PORT, JVM, ROOT, SMALL_QUERIES, environment
 
@@ -96,7 +97,7 @@ def run_search(rows, folder):
     space = {"optimizer.lr": [0.1, 0.01, 0.001]}
     spec = sparkdl.DataSpec(["features"], "label", valid_fraction=0.25)
     network = [Witness(str(path)), nn.Dense(3)]
-    sparkdl.search(rows, network, spec, space, trials=3, training={"epochs": 1}, device="torch:cpu")
+    search(rows, network, spec, space, sampler="grid", training={"epochs": 1}, device="torch:cpu")
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
@@ -124,6 +125,7 @@ def submit(folder, scenarios, *, connect=False, task_amount=0.5):
     )
     (folder / "main.py").write_text(f"from {__name__} import main\nmain()")
     settings = SMALL_QUERIES | {
+        "spark.master": "local-cluster[1,4,600]",
         "spark.worker.resourcesFile": folder / "gpus.json",
         "spark.worker.resource.gpu.amount": 2,
         "spark.executor.resource.gpu.amount": 2,
@@ -138,8 +140,10 @@ def submit(folder, scenarios, *, connect=False, task_amount=0.5):
         "spark.ui.enabled": "false",
     }
     home = Path(pyspark.__file__).parent
-    command = [home / "bin/spark-submit", "--master", "local-cluster[1,4,600]"]
-    command += [f"--conf={key}={value}" for key, value in settings.items()]
+    command = [home / "bin/spark-submit", *(f"--conf={key}={value}" for key, value in settings.items())]
+    if connect:  # the client starts its own server
+        command = [sys.executable]
+    (folder / "settings.json").write_text(json.dumps(settings if connect else {}, default=str))
     command += [folder / "main.py", folder, *(scenario.__name__ for scenario in scenarios)]
     env = environment(SPARK_HOME=str(home), SPARK_LOCAL_DIRS=str(folder), CUDA_VISIBLE_DEVICES="", **FREE_CONNECT_PORT)
     done = subprocess.run(command, env=env, cwd=folder, capture_output=True, text=True, timeout=900)
@@ -150,7 +154,7 @@ def submit(folder, scenarios, *, connect=False, task_amount=0.5):
 def main():
     folder = Path(sys.argv[1])
     blobs(64).to_pandas().to_parquet(folder / "rows.parquet")
-    with SparkSession.builder.getOrCreate() as spark:
+    with SparkSession.builder.config(map=json.loads((folder / "settings.json").read_text())).getOrCreate() as spark:
         rows = spark.read.schema("features array<double>, label long").parquet(str(folder / "rows.parquet"))
         results = {name: globals()[name](rows, folder) for name in sys.argv[2:]}
     (folder / "results.json").write_text(json.dumps(results))

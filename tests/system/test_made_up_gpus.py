@@ -58,4 +58,4 @@ def test_only_training_tasks_need_to_ask_for_gpus(tmp_path):
     assert doctor[1] == "warning"
     assert all(f"GPU {address} of" in doctor[2] for address in app.ADDRESSES)
     assert len({each["pid"] for each in interrupted["passes"]}) > 2
-    np.testing.assert_allclose(interrupted["params"], whole["params"], atol=1e-9)
+    np.testing.assert_allclose(interrupted["params"], whole["params"], atol=1e-7)

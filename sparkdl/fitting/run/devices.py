@@ -31,7 +31,7 @@ def summarize_devices(usage: ResourceUsageByRank | None) -> dict[str, Any]:
     total = ResourceUsage(*usage.spent.sum(axis=0).tolist())
     return {
         "name": fullest.name,
-        "addresses": [device.address for device in devices if device.address] or None,
+        **({"addresses": [device.address for device in devices]} if fullest.address else {}),
         "precision": ", ".join(sorted({device.precision for device in devices})),
         "used_gb": round(fullest.used_bytes / 1e9, 2),
         "total_gb": round(fullest.total_bytes / 1e9, 2),

@@ -18,7 +18,7 @@ from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.model_files import parse_data_info
 from sparkdl.config import Config, to_dict
 from sparkdl.config.sections import DataConfig
-from sparkdl.config.stored import complete_stored_config, to_stored_form
+from sparkdl.config.stored import complete_stored_config, drop_device_keys, to_stored_form
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
 from sparkdl.data.text.encoders import EncoderLoadError
@@ -212,7 +212,7 @@ def plan_checkpoints(
 ) -> CheckpointPlan:
     """Plan the checkpoints of one of this run's fits, and delete those of runs with other data or settings."""
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
-    settings["training"].pop("device", None)  # a run may continue on another
+    drop_device_keys(settings)
     data = manifest.to_json() | {"version": None}
     del data["file_ids"]  # the digests cover them
     if not data["splits"]:  # a stored identity lacks the key if no rows are held out

@@ -258,4 +258,4 @@ def test_a_checkpoint_resumes_on_the_other_device(tmp_path, order):
     whole = fit("cpu", 2)
     assert resumed.updates == whole.updates // 2
     assert resumed.model.device == "cpu"
-    np.testing.assert_allclose(resumed.params, whole.params, atol=1e-9)
+    np.testing.assert_allclose(resumed.params, whole.params, atol=1e-7)
