@@ -79,7 +79,7 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     settings = build_fit_settings(config)
     if uses_torch(settings.training.device):
         inform(log, 'the plan describes CPUs, although training.device is "%s"', settings.training.device)
-    settings = replace(settings, training=replace(settings.training, device="cpu"))
+        settings = replace(settings, training=replace(settings.training, device="cpu"))
     request = resolve_arguments(
         source,
         spec,

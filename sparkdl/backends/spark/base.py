@@ -178,7 +178,7 @@ class BaseSparkBackend(ABC):
             return GpuRequest()
         gpus = self.count_gpus() if recounts or not self._gpu_count else self._gpu_count
         if (sharers := settings.count_tasks_per_gpu(tasks * slot.workers, gpus)) is None:
-            return GpuRequest(float(min(1, settings.task_gpus)))
+            return GpuRequest(min(1.0, float(settings.task_gpus)))
         if sharers not in self._profiles:
             self._profiles[sharers] = settings.build_profile(sharers)
         return GpuRequest(1 / sharers, self._profiles[sharers], sharers * settings.executor_gpus)

@@ -82,9 +82,9 @@ class GpuSettings(NamedTuple):
         """Return the task profile with which `sharers` tasks divide a GPU and its share of the executor's cores."""
         from pyspark.resource import ResourceProfileBuilder, TaskResourceRequests
 
-        cpus = max(self.executor_cores // (self.executor_gpus * sharers), self.task_cpus)
+        cpus = max(self.executor_cores // (self.executor_gpus * sharers), float(self.task_cpus))
         requests = TaskResourceRequests().resource("gpu", 1 / sharers)
-        requests.cpus(int(cpus) if cpus >= 1 else float(cpus))  # type: ignore[arg-type]
+        requests.cpus(int(cpus) if cpus.is_integer() else cpus)
         return ResourceProfileBuilder().require(requests).build
 
 

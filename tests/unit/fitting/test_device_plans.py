@@ -247,6 +247,23 @@ def test_refusals(plan, options, name):
         plan(WIDE, device="cuda", **options)
 
 
+def test_auto_without_a_gpu_trains_as_on_cpus(monkeypatch):
+    monkeypatch.setattr("sparkdl.fitting.plan.device.START_S", 0.0)
+    monkeypatch.setattr(devices, "DRIVER_FILES", ())
+    monkeypatch.setattr(devices, "import_torch", pytest.fail)
+    auto, cpu = (sparkdl.fit(ROWS, [nn.Dense(2)], epochs=1, device=device) for device in ("auto", "cpu"))
+    np.testing.assert_array_equal(auto.params, cpu.params)
+
+
+@pytest.mark.long
+def test_an_estimator_trains_on_the_device_in_local_mode(spark):
+    from sparkdl.ml import NeuralNetworkClassifier
+
+    rows = spark.createDataFrame(zip(X.tolist(), ROWS[1].tolist(), strict=True), "features array<double>, label long")
+    model = NeuralNetworkClassifier(network=[nn.Dense(2)], maxIter=1, device="torch:cpu").fit(rows)
+    assert model.trained.settings["device.name"].value == "torch:cpu"
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("order", [("cpu", "torch:cpu"), ("torch:cpu", "cpu")], ids="-".join)
 def test_a_checkpoint_resumes_on_the_other_device(tmp_path, order):
