@@ -20,6 +20,8 @@ from sparkdl.nn.model import Model
 from sparkdl.optim.muon import is_weight_name
 
 DeviceObjective = Callable[[Tensor, Tensor, Tensor | None, Pass], LossSums]  # of outputs, targets and sample weights
+ALIGNMENT = 4  # elements
+MAX_ALIGNED = 1 << 23  # a larger parameter is an embedding table, whose lookups need no alignment
 
 
 @dataclass
@@ -47,17 +49,23 @@ class DeviceNetwork:
     def bind(self, params: Tensor, *, requires_grad: bool = False) -> tuple[ParamTree, list[Tensor]]:
         """Return the parameters by layer, and those of the flat vector in its order.
 
-        In bfloat16, the matrices of products are views of one rounded copy, which saves a kernel for each.
+        The matrices of products are rounded to bfloat16 together, which saves a kernel for each. Parameters at odd
+        addresses are copied too, because the fastest kernels need aligned operands.
         """
         layout = self.model.layout
-        sizes = [segment.stop - segment.start for segment in layout.segments]
-        exact = params.detach().split(sizes)
-        rounded = params.detach().bfloat16().split(sizes) if self.is_bfloat16 else exact
+        views = params.detach().split([segment.stop - segment.start for segment in layout.segments])
+        leaves = [view.view(segment.shape).detach() for segment, view in zip(layout.segments, views, strict=True)]
+        rounded = [i for i, segment in enumerate(layout.segments) if self._is_rounded(segment.name)]
+        odd = {i for i, s in enumerate(layout.segments) if s.start % ALIGNMENT and s.stop - s.start < MAX_ALIGNED}
+        for dtype, indices in ((torch.bfloat16, rounded), (self.dtype, sorted(odd.difference(rounded)))):
+            copies = [torch.empty_like(leaves[i], dtype=dtype) for i in indices]
+            if copies:
+                torch._foreach_copy_(copies, [leaves[i] for i in indices])
+            for i, copy in zip(indices, copies, strict=True):
+                leaves[i] = copy
         tree = ParamTree()
-        leaves = []
-        for segment, *choices in zip(layout.segments, exact, rounded, strict=True):
-            leaf = choices[self._is_rounded(segment.name)].view(segment.shape).detach()
-            leaves.append(leaf.requires_grad_(requires_grad and segment.trainable))
+        for segment, leaf in zip(layout.segments, leaves, strict=True):
+            leaf.requires_grad_(requires_grad and segment.trainable)
             parent = tree.set_by_path(segment.name, leaf)
             if not segment.trainable:
                 parent.buffers |= {segment.name.rpartition("/")[2]}
@@ -94,8 +102,11 @@ class DeviceNetwork:
                 gradients = list(torch.autograd.grad(z, wanted, dz, materialize_grads=True))[: len(trained)]
         else:
             gradients = [torch.zeros_like(leaf) for leaf in trained]
-        gradients += [c.buffers.get(id(leaf), leaf).to(self.dtype) * rows for leaf in leaves[len(trained) :]]
-        return _concatenate(gradients, self.dtype, self.device)
+        buffers = [c.buffers.get(id(leaf), leaf) for leaf in leaves[len(trained) :]]
+        sums = _concatenate([*gradients, *buffers], self.dtype, self.device)
+        if buffers:
+            sums[self.model.layout.num_trainable :].mul_(rows)
+        return sums
 
     def _is_rounded(self, name: str) -> bool:
         return self.is_bfloat16 and is_weight_name(name) and not self.model.net.is_imported
