@@ -25,7 +25,7 @@ MUON_ITERATIONS = 5
 
 def decode(files: list[bytes]) -> Any:
     """Return images (N, H, W, 3)."""
-    return torch.from_numpy(np.stack([Image.open(io.BytesIO(file)).convert("RGB") for file in files]))
+    return torch.from_numpy(np.stack([np.asarray(Image.open(io.BytesIO(file)).convert("RGB")) for file in files]))
 
 
 def decode_in_parallel(rows: Any, workers: int) -> tuple[Any, Any]:

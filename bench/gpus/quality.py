@@ -126,7 +126,9 @@ def measure(args: argparse.Namespace, name: str, side: str, seed: int) -> dict[s
     case = CASES[name]
     train, test = read_split(args, case)
     training = {"seed": seed, "device": "cpu" if side == "cpu" else args.device} | ({"epochs": 1} if args.tiny else {})
-    options = build_fit_options(args, **training) | ({} if name == LARGE else {"workers": 1})
+    options = build_fit_options(args, **training)
+    if name != LARGE:
+        options["workers"] = 1
     started = time.time()
     model = sparkdl.fit(train, **case.describe(sparkdl), **options)
     seconds = time.time() - started
