@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections.abc import Hashable
 from typing import Any
 
 import numpy as np
@@ -12,19 +13,21 @@ from torch import Tensor
 
 from sparkdl._base.typing import Array
 from sparkdl.device.batches import BatchQueue, PreparedPass
+from sparkdl.device.compiling import MAX_COMPILED_SHAPES, PassFunction, compile_pass, repays_compiling
 from sparkdl.device.feed import Feed
 from sparkdl.device.graphs import GraphCache, Outcome
 from sparkdl.device.host_calls import DeviceModel, halve_microbatch
 from sparkdl.device.metrics import create_metric_sums
 from sparkdl.device.network import DeviceNetwork
-from sparkdl.device.passes import HostRows, Pass, to_numpy
+from sparkdl.device.passes import HostRows, to_numpy
 from sparkdl.device.runtime import hold_device, measure_memory, release_memory
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import Ctx
 from sparkdl.train.step.gradient import ShardWorker
-from sparkdl.train.step.vector import StepVector
+from sparkdl.train.step.vector import LOSS, NUM_SCALARS, ROWS, STOP_REQUESTS, WEIGHT, StepVector
 
 SAMPLED_ROWS = 4096  # for the checks, which take only the first of them
+FULL_SHARE = 0.9  # of the largest pass. A smaller one, such as the last of an epoch, is not compiled
 DATA_SHARE = 0.5  # of the worker's free memory on the device
 
 
@@ -63,8 +66,11 @@ class DeviceGradient:
         self._step_metrics, self._metrics = self.sums.new_zeros(
             (2, task.metrics.accumulator_size + 1), dtype=torch.float64
         )
-        self._outputs: list[tuple[Tensor | None, ...]] = []  # for the metrics that the host computes
+        self._outputs: list[list[Tensor]] = []  # for the metrics that the host computes
         self._messages: dict[str, int] = {}
+        self._compiled: dict[Hashable, PassFunction] = {}
+        self._max_compiled = MAX_COMPILED_SHAPES if not reads_rows and repays_compiling(task) else 0
+        self._largest_pass = 0
 
     @property
     def keeps_outputs(self) -> bool:
@@ -79,6 +85,7 @@ class DeviceGradient:
             self._queue.max_rows = halve_microbatch(self._task.model, rows, cause, is_divisible=self._task.is_divisible)
             self._queue.restart()
             self._graphs.clear()
+            self._max_compiled = 0
             del self._outputs[kept:]
             release_memory(self._device)
         self._metrics[:-1] += self._step_metrics[:-1]
@@ -96,9 +103,8 @@ class DeviceGradient:
             raise InvalidValueError(list(self._messages)[int(values[-1]) - 1])
         sums, totals = values[:-1], values[:3].copy()
         with np.errstate(all="ignore"):
-            for tensors in self._outputs:
-                z, y, w = (None if tensor is None else to_numpy(tensor) for tensor in tensors)
-                self._task.metrics.update(sums, z, y, w, known=(0.0, 0.0))  # type: ignore[arg-type]
+            for z, y, *w in (map(to_numpy, tensors) for tensors in self._outputs):
+                self._task.metrics.update(sums, z, y, w[0] if w else None, known=(0.0, 0.0))
         self._outputs.clear()
         sums[:3] = totals
         return sums
@@ -122,15 +128,18 @@ class DeviceGradient:
             self._step_metrics.zero_()
         is_staged = self._queue.stages is not None
         for i, prepared in enumerate(passes):
+            self._largest_pass = max(self._largest_pass, prepared.rows)
             function = functools.partial(self._run_pass, prepared, i == 0, is_staged)
             name = i == 0, is_staged, prepared.rows
             try:
                 with hold_device(self._device, prepared.seed):
-                    c, outputs = self._graphs.run(name, function, prepared.values, None if i else self.sums[:-4])
+                    c, outputs = self._graphs.run(
+                        name, function, prepared.values, None if i else self.sums[:-NUM_SCALARS]
+                    )
             except torch.OutOfMemoryError as error:
                 return prepared.rows, error.with_traceback(None)  # whose frames hold the activations
             if self.keeps_outputs:
-                self._outputs.append(tuple(None if tensor is None else tensor.clone() for tensor in outputs))
+                self._outputs.append([tensor.clone() for tensor in outputs])
             if not is_staged and c.is_capturable:
                 self._queue.stages = c.stages
                 self._queue.restart()
@@ -138,39 +147,50 @@ class DeviceGradient:
 
     def _run_pass(self, prepared: PreparedPass, is_first: bool, is_staged: bool, values: list[Any]) -> Outcome:
         """Add a pass to the step's sums, or overwrite those if it `is_first`."""
-        c = self.network.start_pass(
-            prepared.ctx, supplied=iter(values[1:]) if is_staged else None, pads_outputs=not self.keeps_outputs
+        compute: PassFunction = functools.partial(self._compute_sums, prepared, is_staged)
+        shape = prepared.rows, prepared.values.layout
+        is_full = prepared.rows >= FULL_SHARE * self._largest_pass
+        if is_staged and is_full and shape not in self._compiled and len(self._compiled) < self._max_compiled:
+            self._compiled[shape] = compile_pass(compute, self._params, values)
+        grad, buffers, metrics, *outputs = (self._compiled.get(shape) or compute)(self._params, values)
+        sums = self.sums.split([len(grad), len(buffers), NUM_SCALARS])
+        if is_first:
+            torch._foreach_copy_(sums[:2], [grad, buffers])
+            self._step_metrics.copy_(metrics)
+        else:
+            torch._foreach_add_(sums[:2], [grad, buffers])
+            self._step_metrics[:-1] += metrics[:-1]
+            self._step_metrics[-1:].clamp_(min=metrics[-1:])
+        sums[2][:STOP_REQUESTS] = self._step_metrics[:STOP_REQUESTS]
+        sums[2][STOP_REQUESTS].zero_()
+        c = self._last_pass
+        return Outcome((c, outputs), c.is_capturable and is_staged)
+
+    def _compute_sums(
+        self, prepared: PreparedPass, is_staged: bool, params: Tensor, values: list[Any]
+    ) -> tuple[Tensor, ...]:
+        """Return a pass's sums of the gradient, the buffers and the metrics, and what the host's metrics need."""
+        supplied = iter(values[1:]) if is_staged else None
+        c = self._last_pass = self.network.start_pass(
+            prepared.ctx, supplied=supplied, pads_outputs=not self.keeps_outputs
         )
         x, y, w, objective = self._feed.assemble(values[0], c)
         rows = x if prepared.x is None else HostRows.from_batch(prepared.x)
-        grad, (loss, weight), z = self.network.compute_gradient(self._params, rows, y, w, c, objective)
+        sums, (loss, weight), z = self.network.compute_gradient(params, rows, y, w, c, objective)
         self._on_device.name_host_code(c)
         metrics = torch.zeros_like(self._step_metrics)
         if self._sum_metrics is not None:
             metrics[3:-1] = self._sum_metrics(z, y, w, c)
-        metrics[0], metrics[1] = loss, weight
-        metrics[2].fill_(prepared.rows)
+        metrics[LOSS], metrics[WEIGHT] = loss, weight
+        metrics[ROWS].fill_(prepared.rows)
         if c.checks:
             numbers = c.tensor([self._messages.setdefault(text, len(self._messages) + 1) for _, text in c.checks])
             metrics[-1] = (numbers * ~torch.stack([holds for holds, _ in c.checks])).max()
-            metrics[0].masked_fill_(metrics[-1] > 0, torch.nan)  # so that no rank applies the step
-        if is_first:
-            self.sums[:-4] = grad
-            self._step_metrics.copy_(metrics)
-        else:
-            self.sums[:-4] += grad
-            self._step_metrics[:-1] += metrics[:-1]
-            self._step_metrics[-1:].clamp_(min=metrics[-1:])
-        self.sums[-4:-1] = self._step_metrics[:3]
-        self.sums[-1].zero_()
-        return Outcome((_forget_tensors(c), (z, y, w) if self.keeps_outputs else ()), c.is_capturable and is_staged)
-
-
-def _forget_tensors(c: Pass) -> Pass:
-    """Free what a finished pass refers to, except the constants, which its graph needs."""
-    c.buffers.clear()
-    c.checks.clear()
-    return c
+            metrics[LOSS].masked_fill_(metrics[-1] > 0, torch.nan)  # so that no rank applies the step
+        c.buffers.clear()  # a graph keeps the pass only for its constants
+        trainable = self._task.model.layout.num_trainable
+        outputs = [tensor for tensor in (z, y, w) if self.keeps_outputs and tensor is not None]
+        return sums[:trainable], sums[trainable:], metrics, *outputs
 
 
 def _open_network(

@@ -15,7 +15,7 @@ from sparkdl.train import Callback
 
 torch = pytest.importorskip("torch")
 
-from sparkdl.device import checks, gradient, lowering, network, steps  # noqa: E402
+from sparkdl.device import checks, compiling, gradient, lowering, network, steps  # noqa: E402
 from tests.support.devices import SETTING, relative_error  # noqa: E402
 
 pytestmark = pytest.mark.long
@@ -285,3 +285,17 @@ def test_bfloat16_is_used_only_if_it_keeps_the_gradient(offset, is_rounded, monk
     assert decisions == [is_rounded]
     exact = fit(training={"dtype": "float32", "precision": "float32"}, **options)
     assert (1e-4 if is_rounded else 0) <= relative_error(model.params, exact.params) < (0.1 if is_rounded else 1e-4)
+
+
+def test_a_compiled_fit_equals_numpy(monkeypatch):
+    monkeypatch.setattr(compiling, "MIN_COMPILED_S", 0)
+    compiled = []
+
+    def record(function, *args):
+        compiled.append((function, compiling.compile_pass(function, *args)))
+        return compiled[-1][1]
+
+    monkeypatch.setattr(gradient, "compile_pass", record)
+    assert_same_fit()
+    ((function, result),) = compiled
+    assert result is not function
