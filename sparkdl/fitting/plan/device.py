@@ -129,7 +129,9 @@ def _require_gpu_memory(plan: DevicePlan, fit_spec: FitSpec, request: FitRequest
 def adapt_to_device(fit_spec: FitSpec, given: Training, plan: DevicePlan) -> FitSpec:
     """Return the fit on its device, without the defaults that only suit CPUs. `given` are the user's options."""
     model = fit_spec.model
-    training = replace(fit_spec.training, device=plan.setting, int8=fit_spec.training.int8 and False)
+    training = replace(fit_spec.training, device=plan.setting)
+    if training.int8:
+        training = replace(training, int8=False)
     if not (plan.workload.batch_norms or model.net.sampled_table is not None):  # whose results follow the microbatches
         training = replace(training, microbatch_size=given.microbatch_size)
     is_exact = training.dtype != "float32" or get_traits(plan.workers.strategy).is_full_batch
