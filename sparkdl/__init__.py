@@ -14,7 +14,7 @@ from sparkdl._base.lazy import export_lazily
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
 versions.ignore_pandas_warning()
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 if TYPE_CHECKING:
     from sparkdl import config, data, errors, lake, ml, nn, optim, strategies, tasks, tracking, train, tuning  # noqa: F401

@@ -37,7 +37,7 @@ import numpy as np
 from bench.support.report import Row, arguments, report
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "83669e3f"
+LAST_RELEASE = "8f4d6426"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UseDynamicNumberOfCompilerThreads"
 BACKGROUND_THREADS = ("C1 Compiler", "spark-listener")  # no call waits for them

@@ -21,7 +21,8 @@ def test_program_is_no_worse_than_in_any_release(name, spark):
     error, outcome = run_program(name)
     assert math.isfinite(error)
     assert list_better_releases(name, error) == [], f"the error is {error:.4g}"
-    assert quality.describe_outputs(outcome, spark) == LATEST[name]["outputs"]
+    outputs, recorded = quality.describe_outputs(outcome, spark), LATEST[name]["outputs"]
+    assert {key: outputs[key] for key in recorded} == recorded
 
 
 @pytest.mark.parametrize(

@@ -309,11 +309,12 @@ NEWER_PROGRAMS = {
     "recommendation": recommend,
 }
 # Programs that no release can run, as name: (program, limit on its error). A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {"multitask": (learn_several_labels, 0.05), "events": (learn_events, 0.15)}
+UNRELEASED_PROGRAMS = {}
 FIRST_VERSIONS = {
     **dict.fromkeys(NEWER_PROGRAMS, (0, 3)),
     **dict.fromkeys(("segmentation", "short_cnn"), (0, 6)),
     **dict.fromkeys(("tagging", "generation"), (0, 7)),
+    **dict.fromkeys(("multitask", "events"), (0, 10)),
 }
 PROGRAMS = {
     "classification": classify,
@@ -324,6 +325,8 @@ PROGRAMS = {
     "segmentation": segment,
     "tagging": tag_words,
     "generation": answer_prompts,
+    "multitask": learn_several_labels,
+    "events": learn_events,
     "text": classify_text,
     "ids_as_numbers": partial(learn_codes, {"shop_id": lambda i: 7 * i, "user_id": lambda i: 12000.0 + i}),
     "ids_as_float_strings": partial(learn_codes, {"customer": lambda i: f"{17850 + i}.0"}),
@@ -352,15 +355,13 @@ def describe_outputs(outcome, spark):
     model = outcome.model
     rows = outcome.rows[list(model.data.spec.features)][:2]
     added = model.transform(spark.createDataFrame(rows)).dtypes[rows.shape[1] :]
-    try:
-        embedding = list(model.embed(rows).shape[1:])
-    except ConfigError:  # a language model has none
-        embedding = None
-    return {
-        "predict": list(model.predict(rows).shape[1:]),
-        "embed": embedding,
-        "columns": [f"{name} {dtype}" for name, dtype in added],
-    }
+    outputs = {"predict": list(model.predict(rows).shape[1:])}
+    if VERSION != (0, 10) or model.data.spec.task_name != "multitask":  # whose `embed` fails in that release
+        try:
+            outputs["embed"] = list(model.embed(rows).shape[1:])
+        except ConfigError:  # a language model has none
+            outputs["embed"] = None
+    return outputs | {"columns": [f"{name} {dtype}" for name, dtype in added]}
 
 
 def record(folder):

@@ -35,6 +35,7 @@ RELEASES = [
     "58cd9250",
     "bdf1e486",
     "83669e3f",
+    "8f4d6426",
 ]
 PREVIOUS_RELEASE = RELEASES[-1]
 EPOCHS, STOP_STEP = 4, 7  # an epoch has 3 steps, so training stops in the middle of the third
@@ -183,6 +184,8 @@ def fit_later_model(case, scratch):
     elif case == "autoencoder":
         net, spec = {"name": "autoencoder", "hidden": 8, "dim": 2}, features
     elif case == "pairs":
+        # A note that occurs with every color would have no negatives.
+        rows = pa.table({"note": rows["note"], "color": np.where(rows["a"].to_numpy() > 0, "red", "blue")})
         encoder = str(shutil.copytree(GOLDEN.parent / "pretrained" / "bert", scratch / "pair-encoder"))
         columns = {"note": {"kind": "text", "encoder": encoder, "tune": "lora"}}
         net, spec = "tabular", {"features": ["note", "color"], "task": "text_pairs", "columns": columns}

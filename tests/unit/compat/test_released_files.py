@@ -26,6 +26,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 CASES = [(path.parts[-3], path.parts[-2]) for path in sorted(GOLDEN.glob("*/*/model"))]
 SERVED = read_records("served.json")
+SINCE_0_10 = RELEASES[RELEASES.index("8f4d6426") :]
 
 
 def releases_with(name):
@@ -133,8 +134,10 @@ def test_retraining_continues_from_the_production_version(release, tmp_path, spa
 
 
 @pytest.fixture
-def recorded_holdout(monkeypatch):
-    """Choose and order the rows as the releases did, so that the next version can equal the recorded one."""
+def recorded_holdout(release, monkeypatch):
+    """Choose and order the rows as the releases before 0.10.0 did, so that the next version equals the recorded one."""
+    if release in SINCE_0_10:
+        return
 
     def choose_splits(self, manifest):
         split = Split(self._config.data.spec.required_columns, 1.0, is_key=True)
@@ -159,7 +162,8 @@ def production(release, tmp_path):
 def test_adaptive_retraining_continues_from_the_stored_state(release, production, spark, recorded_holdout):
     result = sparkdl.lake.retrain(releases.configure_production(production), releases.DAYS[3], spark=spark)
     assert result.record["policy"] == "adaptive"
-    assert not result.record["training"].get("refit")
+    # The release's own next run, whose predictions are recorded, also trained from scratch.
+    assert (result.record["training"].get("refit") or None) == {"8f4d6426": "the history has doubled"}.get(release)
     versions = sparkdl.lake.Registry.at(str(production / "registry"), "golden").versions()
     predictions = [predict(sparkdl.load(version.model_path)) for version in versions]
     np.testing.assert_allclose(predictions, read_expected(release, "production/registry"), atol=1e-4)
@@ -185,9 +189,10 @@ def test_monitoring_gives_the_same_results(release, production, stored, spark):
     if stored != "request_log":  # the folder is named after the log's path, which has changed
         registry = sparkdl.lake.Registry.at(str(production / "registry"), "golden")
         recorded.rename(MonitorStore(registry, str(production / "log")).folder)
-    is_right = stored == "measurements_without_a_neighbor"
-    if is_right:
+    if stored == "measurements_without_a_neighbor":
         shutil.rmtree(production / f"lake/day={releases.DAYS[2]}")
+    has_read_neighbors = stored == "measurements" and release in SINCE_0_10
+    is_right = has_read_neighbors or stored == "measurements_without_a_neighbor"
     config = releases.configure_production(production)
     result = sparkdl.lake.monitor(config, releases.DAYS[3], spark=spark)
     assert list(result.read) == ([] if is_right else [releases.DAYS[3]])
