@@ -13,10 +13,10 @@ from torch import Tensor
 
 from sparkdl._base.inputs import Inputs
 from sparkdl.device.lowering import LossSums, run_layer, run_loss
-from sparkdl.device.passes import Pass, Rows, upload
-from sparkdl.nn._autodiff.passes import ParamTree
+from sparkdl.device.passes import HALVES, Pass, Rows, upload
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.model import Model
+from sparkdl.nn.param_tree import ParamTree
 from sparkdl.optim.muon import is_weight_name
 
 DeviceObjective = Callable[[Tensor, Tensor, Tensor | None, Pass], LossSums]  # of outputs, targets and sample weights
@@ -34,6 +34,7 @@ class DeviceNetwork:
         dtype: The type of the parameters.
         is_bfloat16: Whether products round their operands to bfloat16. Sums and parameters keep `dtype`.
         constants: The frozen parameters, which are uploaded on first use.
+        is_float16: Like `is_bfloat16`, for scoring. Its range is too narrow for gradients.
     """
 
     model: Model
@@ -41,6 +42,12 @@ class DeviceNetwork:
     dtype: torch.dtype = torch.float32
     is_bfloat16: bool = False
     constants: dict[str, Tensor] = field(default_factory=dict)
+    is_float16: bool = False
+
+    @property
+    def product_dtype(self) -> torch.dtype:
+        """The type of the operands of products."""
+        return torch.float16 if self.is_float16 else torch.bfloat16 if self.is_bfloat16 else self.dtype
 
     def start_pass(self, ctx: Ctx, **options: Any) -> Pass:
         """Create the state of a pass."""
@@ -57,7 +64,7 @@ class DeviceNetwork:
         leaves = [view.view(segment.shape).detach() for segment, view in zip(layout.segments, views, strict=True)]
         rounded = [i for i, segment in enumerate(layout.segments) if self._is_rounded(segment.name)]
         odd = {i for i, s in enumerate(layout.segments) if s.start % ALIGNMENT and s.stop - s.start < MAX_ALIGNED}
-        for dtype, indices in ((torch.bfloat16, rounded), (self.dtype, sorted(odd.difference(rounded)))):
+        for dtype, indices in ((self.product_dtype, rounded), (self.dtype, sorted(odd.difference(rounded)))):
             copies = [torch.empty_like(leaves[i], dtype=dtype) for i in indices]
             if copies:
                 torch._foreach_copy_(copies, [leaves[i] for i in indices])
@@ -80,7 +87,7 @@ class DeviceNetwork:
         with self._use_precision():
             z = run_layer(self.model.net, p, x, c)
         is_exact = getattr(self.model.net, "output_dtype", "") or not z.is_floating_point()
-        return z if is_exact and z.dtype != torch.bfloat16 else z.to(self.dtype)
+        return z if is_exact and z.dtype not in HALVES else z.to(self.dtype)
 
     def compute_gradient(
         self, params: Tensor, x: Rows, y: Tensor, w: Tensor | None, c: Pass, objective: DeviceObjective | None = None
@@ -109,20 +116,20 @@ class DeviceNetwork:
         return sums
 
     def _is_rounded(self, name: str) -> bool:
-        return self.is_bfloat16 and is_weight_name(name) and not self.model.net.is_imported
+        return self.product_dtype in HALVES and is_weight_name(name) and not self.model.net.is_imported
 
     def _get_constant(self, name: str) -> Tensor:
         if name not in self.constants:
             value = upload(np.asarray(self.model.layout.constants[name]), self.device)
-            self.constants[name] = value.to(torch.bfloat16 if self._is_rounded(name) else self.dtype)
+            self.constants[name] = value.to(self.product_dtype if self._is_rounded(name) else self.dtype)
         return self.constants[name]
 
     @contextmanager
     def _use_precision(self) -> Iterator[None]:
-        if not self.is_bfloat16:
+        if self.product_dtype not in HALVES:
             yield
             return
-        with torch.autocast(self.device.type, torch.bfloat16, cache_enabled=False):  # a graph would freeze the cache
+        with torch.autocast(self.device.type, self.product_dtype, cache_enabled=False):  # a graph would freeze it
             yield
 
 

@@ -24,6 +24,7 @@ from sparkdl._base.typing import Array
 from sparkdl.nn.layer import Ctx
 
 Stage = Callable[[Array, Ctx], tuple[Any, ...]]  # from a batch and its context to arrays and hashable values
+HALVES = (torch.bfloat16, torch.float16)
 MIN_BUCKET = 16
 BUCKETS_PER_DOUBLING = 4
 
@@ -85,7 +86,7 @@ class Pass:
 
     Attributes:
         device: Where the pass runs.
-        dtype: The type of the parameters. Under autocast, activations may be bfloat16.
+        dtype: The type of the parameters. Under autocast, activations may have 16 bits.
         ctx: The options of the pass. Its fields that change between steps must be read through `stage_context`.
         has_noise: Whether dropout applies in training. Comparisons with NumPy turn it off.
         pads_outputs: Whether outputs of varying length may be longer than in NumPy, so that fewer graphs are needed.
@@ -124,15 +125,16 @@ class Pass:
     def tensor(self, x: Rows | Array | Sequence[Any], dtype: torch.dtype | None = None) -> Tensor:
         """Return rows, or an array that is the same for every batch, on the device.
 
-        Floats get the parameters' type unless `dtype` is set. A tensor in bfloat16 keeps its type.
+        Floats and rows of pixels get the parameters' type unless `dtype` is set. Floats of 16 bits keep theirs.
         """
         if isinstance(x, HostRows):
             (x,) = self._stage(lambda rows: (rows.astype(np.float64) if rows.dtype.hasobject else rows,), x.host)
+            dtype = dtype or (self.dtype if x.dtype == torch.uint8 else None)
         elif not isinstance(x, Tensor):
             array = np.asarray(x)
             x = _upload_constant(array.tobytes(), array.shape, array.dtype, self.device)
             self.constants.append(x)
-        is_narrowed = x.is_floating_point() and x.dtype != torch.bfloat16
+        is_narrowed = x.is_floating_point() and x.dtype not in HALVES
         return x.to(dtype or (self.dtype if is_narrowed else x.dtype))
 
     def stage(self, function: Callable[[Array], tuple[Any, ...]], rows: Rows) -> Any:
@@ -201,7 +203,7 @@ def upload(array: Array, device: torch.device) -> Tensor:
 
 def to_numpy(x: Tensor) -> Array:
     """Wait for a tensor, and return its values. The result may share the memory of a tensor on the CPU."""
-    values: Array = x.detach().to("cpu", torch.float32 if x.dtype == torch.bfloat16 else x.dtype).numpy()
+    values: Array = x.detach().to("cpu", torch.float32 if x.dtype in HALVES else x.dtype).numpy()
     return values
 
 

@@ -71,7 +71,8 @@ def _attend_by_products(c: Pass, q: Tensor, keys: Tensor, v: Tensor, scale: Any,
 def _convolve(function: Operator, c: Pass, x: Tensor, weight: Tensor, *args: Any) -> Tensor:
     """Convolve in channels-last memory. One copy of each operand converts both its type and its layout."""
     if x.ndim == weight.ndim and x.ndim in CHANNELS_LAST:
-        dtype = torch.bfloat16 if _is_autocast(c) and weight.dtype != torch.float64 else weight.dtype
+        is_rounded = _is_autocast(c) and weight.dtype != torch.float64
+        dtype = torch.get_autocast_dtype(c.device.type) if is_rounded else weight.dtype
         x, weight = (each.to(dtype, memory_format=CHANNELS_LAST[x.ndim]) for each in (x, weight))
     return function(x, weight, *args)
 

@@ -37,7 +37,7 @@ class _Call(NamedTuple):
 
 def replay_steps(interpreter: Interpreter, values: dict[str, Any], c: Pass) -> None:
     """Compute the results from the inputs and variables in `values`, in place."""
-    narrowest = torch.bfloat16 if torch.is_autocast_enabled(c.device.type) else c.dtype
+    narrowest = torch.get_autocast_dtype(c.device.type) if torch.is_autocast_enabled(c.device.type) else c.dtype
     # A prediction draws NumPy's numbers from a fixed seed, so that it is repeatable and equal on every device.
     rng = np.random.default_rng(0) if c.ctx.rng is None and not c.train else None
     for call in _compile(interpreter, torch.finfo(narrowest).max):

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from sparkdl.device.passes import Pass
+from sparkdl.device.passes import HALVES, Pass
 from sparkdl.nn.operators.registry import OPERATORS
 
 Operator = Callable[..., Any]
@@ -79,5 +79,5 @@ def to_tensor(c: Pass, value: Any, dtype: torch.dtype | None) -> Tensor:
 
 
 def widen(c: Pass, x: Tensor) -> Tensor:
-    """Convert the result of a product in bfloat16 to the parameters' type."""
-    return x.to(c.dtype) if x.dtype == torch.bfloat16 else x
+    """Convert the result of a product in 16 bits to the parameters' type."""
+    return x.to(c.dtype) if x.dtype in HALVES else x

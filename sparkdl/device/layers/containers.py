@@ -120,7 +120,7 @@ def _split_inputs(layer: nn.Graph, x: Rows) -> dict[str, Rows]:
         stop = start + math.prod(each.shape)
         part = x[:, start:stop].reshape(len(x), *each.shape)
         if isinstance(part, HostRows) and not each.sparse:
-            part = HostRows(part.host.map(lambda rows: rows if rows.dtype.kind == "f" else rows.astype(np.float64)))
+            part = HostRows(part.host.map(lambda rows: rows if rows.dtype.char in "efdB" else rows.astype(np.float64)))
         values[each.name] = part if isinstance(part, HostRows) or part.is_floating_point() else part.double()
         start = stop
     return values or {DEFAULT_INPUT: x}

@@ -93,7 +93,7 @@ def _convolve(
     W = p["W"]
     inner = [min(sides) for sides in pads]
     outer = [(before - n, after - n) for n, (before, after) in zip(inner, pads, strict=True)]
-    if W.dtype == torch.bfloat16 and layer.groups == 1 and (missing := MIN_CHANNELS - x.shape[-1]) > 0:
+    if W.dtype.itemsize == 2 and layer.groups == 1 and (missing := MIN_CHANNELS - x.shape[-1]) > 0:
         outer.append((0, missing))
         W = F.pad(W, (0, 0, 0, missing))
     x = pad_axes(x.to(W.dtype), outer).movedim(-1, 1)

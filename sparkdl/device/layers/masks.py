@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 
 
@@ -15,4 +14,4 @@ def fill_masked_steps(y: Tensor, keep: Tensor | None, mask_value: float | None) 
     """Restore the padding in y (N, T, D), in a type that does not round `mask_value`."""
     if keep is None:
         return y
-    return (y.float() if mask_value and y.dtype == torch.bfloat16 else y).where(keep[..., None], mask_value)
+    return (y.float() if mask_value and y.dtype.itemsize == 2 else y).where(keep[..., None], mask_value)

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from sparkdl.device.passes import Pass
+from sparkdl.device.passes import HALVES, Pass
 from sparkdl.device.transformer.packing import Packing
 from sparkdl.nn.layers.packed_attention import BiasedAttention, DisentangledAttention
 from sparkdl.nn.layers.transformer_options import TransformerOptions
@@ -21,7 +21,7 @@ MIN_FLASH_CAPABILITY = (8, 0)
 
 def has_flash_kernel(device: torch.device, dtype: torch.dtype, head_size: int) -> bool:
     """Return whether FlashAttention supports these heads."""
-    if device.type != "cuda" or dtype != torch.bfloat16 or head_size % 8 or head_size > MAX_FLASH_HEAD_SIZE:
+    if device.type != "cuda" or dtype not in HALVES or head_size % 8 or head_size > MAX_FLASH_HEAD_SIZE:
         return False
     is_built = torch.backends.cuda.is_flash_attention_available()
     return bool(is_built and torch.cuda.get_device_capability(device) >= MIN_FLASH_CAPABILITY)

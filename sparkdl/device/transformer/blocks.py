@@ -1,6 +1,6 @@
 """The blocks of a transformer on packed rows.
 
-They run without autocast, in one type. In bfloat16, the normalizations and sums still accumulate in float32, but the
+They run without autocast, in one type. In 16 bits, the normalizations and sums still accumulate in float32, but the
 states need no conversions between the kernels.
 """
 
@@ -19,8 +19,8 @@ from sparkdl.device.lowering import Tensors, run_layer
 from sparkdl.device.passes import Pass
 from sparkdl.device.transformer.attention import Attention, look_up_distances, pad_sequences, spread_distances
 from sparkdl.device.transformer.packing import Packing
-from sparkdl.nn._autodiff.passes import iter_parameters, map_parameters
 from sparkdl.nn.layers.transformer_options import ACTIVATIONS, HEAD_NORMS, LORA_SCALE, TransformerOptions
+from sparkdl.nn.param_tree import iter_parameters, map_parameters
 from sparkdl.ops.rotary import compute_frequencies
 
 HASH_FACTORS = (0x7FEB352D, 0x31848BAB)  # odd, so that each product permutes 32-bit integers
@@ -28,7 +28,8 @@ HASH_FACTORS = (0x7FEB352D, 0x31848BAB)  # odd, so that each product permutes 32
 
 def get_product_dtype(c: Pass) -> torch.dtype:
     """Return the type of the operands of matrix products."""
-    return torch.bfloat16 if torch.is_autocast_enabled(_get_autocast_device(c)) else c.dtype
+    kind = _get_autocast_device(c)
+    return torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else c.dtype
 
 
 def disable_autocast(c: Pass) -> AbstractContextManager[Any]:
