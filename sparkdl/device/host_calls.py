@@ -84,7 +84,7 @@ class DeviceModel:
         flat = upload(params, self.device)
         network = self.open_network(model, params, flat, x)
         p, _ = network.bind(flat)
-        row_bytes = params.itemsize * max(1, model._activations_per_sample)
+        row_bytes = params.itemsize * max(1, model.activations_per_sample)
         step = max(1, int(ACTIVATION_SHARE * measure_memory(self.device)[0] / row_bytes))
         parts: list[Array] = []
         done = 0

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import functools
-import importlib
-import pkgutil
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -13,26 +11,27 @@ import torch
 from torch import Tensor
 
 from sparkdl._base.typing import Array
+from sparkdl.device.applications import look_up_type
 from sparkdl.device.passes import HostRows, Pass, Rows, to_numpy, upload
-from sparkdl.nn._autodiff.passes import is_buffer, iter_parameters, map_parameters
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.model import Objective
+from sparkdl.nn.param_tree import is_buffer, iter_parameters, map_parameters
 
 Tensors = Mapping[str, Any]  # a layer's parameters: name -> tensor, or name of a sublayer -> Tensors
 LossSums = tuple[Tensor, Tensor]  # the weighted sum of the losses, and the sum of the weights
 
-_FORWARD_PASSES: dict[type | str, Callable[..., Any]] = {}
+_FORWARD_PASSES: dict[type, Callable[..., Any]] = {}
 _TAKES_ROWS: set[Callable[..., Any]] = set()
 _ARITHMETIC = ("forward", "_compute_outputs", "backward", "__call__", "compute_losses_and_grads", "build_class_weights")
 
 
-def lowers[T: Callable[..., Any]](*kinds: type | str, takes_rows: bool = False) -> Callable[[T], T]:
+def lowers[T: Callable[..., Any]](*kinds: type, takes_rows: bool = False) -> Callable[[T], T]:
     """Register `function(layer, p, x, c)` for layers, or `function(loss, z, y, w, c)` for losses.
 
-    x is a tensor, unless `takes_rows` also admits `HostRows`, and a tensor in float64 that may hold indices. The classes
-    of applications, which this package must not import, are given by their dotted names.
+    x is a tensor, unless `takes_rows` also admits `HostRows`, and a tensor in float64 that may hold indices.
+    A built-in module that uses this decorator must be listed in `forward_passes`.
     """
 
     def register(function: T) -> T:
@@ -47,7 +46,6 @@ def lowers[T: Callable[..., Any]](*kinds: type | str, takes_rows: bool = False) 
 @functools.cache
 def find_lowering(kind: type) -> Callable[..., Any] | None:
     """Return the forward pass of a type, or that of a base class whose arithmetic the type inherits."""
-    _import_lowerings()
     for base in kind.__mro__:
         if function := look_up_type(_FORWARD_PASSES, base):
             return function
@@ -56,11 +54,6 @@ def find_lowering(kind: type) -> Callable[..., Any] | None:
         if own.intersection(_ARITHMETIC) or (is_foreign and any(_overrides_private(base, name) for name in own)):
             return None
     return None
-
-
-def look_up_type[T](table: Mapping[type | str, T], kind: type) -> T | None:
-    """Return the entry of exactly this type, whose key may be its dotted name."""
-    return table.get(kind) or table.get(f"{kind.__module__}.{kind.__qualname__}")
 
 
 def run_layer(layer: Layer, p: Tensors, x: Rows, c: Pass) -> Tensor:
@@ -73,7 +66,8 @@ def run_layer(layer: Layer, p: Tensors, x: Rows, c: Pass) -> Tensor:
 
 def run_loss(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
     """Compute a loss's sums for outputs z in the parameters' type. y holds int64 classes or float64 values."""
-    if (function := find_lowering(type(loss))) is not None:
+    kind: type = type(loss)
+    if (function := find_lowering(kind)) is not None:
         sums: LossSums = function(loss, z, y, w, c)
         return sums
     return run_loss_on_host(loss, z, y, w, c)
@@ -91,14 +85,6 @@ def run_loss_on_host(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | N
 def _overrides_private(kind: type, name: str) -> bool:
     """Return whether a user's subclass replaces a helper of a built-in type, which the lowering would not call."""
     return name.startswith("_") and not name.startswith("__") and any(name in vars(base) for base in kind.__mro__[1:])
-
-
-@functools.cache
-def _import_lowerings() -> None:
-    for package in ("layers", "losses", "transformer", "imported"):
-        parent = importlib.import_module(f"sparkdl.device.{package}")
-        for module in pkgutil.iter_modules(parent.__path__, f"{parent.__name__}."):
-            importlib.import_module(module.name)
 
 
 def _record_fallback(component: object, c: Pass) -> None:

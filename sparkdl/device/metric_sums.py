@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import sys
 from collections.abc import Callable, Sequence
@@ -12,23 +13,21 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from sparkdl.device.applications import look_up_type
 from sparkdl.device.losses.embeddings import compare_with_candidates
-from sparkdl.device.losses.forecasts import FORECASTS, compare_forecasts
 from sparkdl.device.losses.regression import compute_deviance, compute_pinball
 from sparkdl.device.losses.wrappers import find_known
-from sparkdl.device.lowering import look_up_type, run_loss
+from sparkdl.device.lowering import run_loss
 from sparkdl.device.passes import Pass
-from sparkdl.nn.layers.next_item import RANK
 from sparkdl.nn.losses.basic import Head
 from sparkdl.nn.losses.token_mean import TokenMean
+from sparkdl.train.metrics import MatchAccuracy, Perplexity
 from sparkdl.train.metrics import classification as classes
 from sparkdl.train.metrics import regression as values
-from sparkdl.train.metrics._matching import MatchAccuracy
-from sparkdl.train.metrics._per_label import LabelMean
-from sparkdl.train.metrics._perplexity import Perplexity
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.entities import OUTSIDE, EntityF1, split_tag
 from sparkdl.train.metrics.loss_ratio import LossRatio
+from sparkdl.train.metrics.per_label import LabelMean
 
 EPSILON = sys.float_info.epsilon
 ROWS_PER_HISTOGRAM = 1024  # atomic additions to one address are serial, so a large batch fills several histograms
@@ -43,6 +42,14 @@ class Scored(NamedTuple):
     w: Tensor
     c: Pass
     by_label: dict[tuple[Metric, int], list[Tensor]]
+
+
+Formula = Callable[[Any, Scored], list[Tensor]]
+
+
+def sums_metric(kind: type[Metric]) -> Callable[[Formula], Formula]:
+    """Register `function(metric, b)` for the sums of an application's metric."""
+    return functools.partial(_FORMULAS.setdefault, kind)
 
 
 def can_sum(metric: Metric) -> bool:
@@ -62,7 +69,7 @@ def sum_metric(metric: Metric, b: Scored) -> list[Tensor]:
 def sum_tags(pred: Tensor, y: Tensor, w: Tensor) -> list[Tensor]:
     """Count the true, predicted and actual positives of independent tags (N, K)."""
     predicted, actual = pred > 0.5, y > 0.5
-    return [_weigh(torch.cat([predicted & actual, predicted, actual], 1), w)]
+    return [weigh(torch.cat([predicted & actual, predicted, actual], 1), w)]
 
 
 def sum_entities(tags: Sequence[str], z: Tensor, y: Tensor, w: Tensor, c: Pass) -> list[Tensor]:
@@ -83,17 +90,17 @@ def sum_entities(tags: Sequence[str], z: Tensor, y: Tensor, w: Tensor, c: Pass) 
     ends = (starts | continues[..., :-1]) & ~continues[..., 1:]
     first = (starts * torch.arange(y.shape[1], device=y.device)).cummax(2).values
     hits = ends.all(0) & (first[0] == first[1]) & (kinds[0] == kinds[1])
-    return [_weigh(hits.sum(1), w), _weigh(starts.sum((0, 2)), w)]
+    return [weigh(hits.sum(1), w), weigh(starts.sum((0, 2)), w)]
 
 
-def _weigh(scores: Tensor, w: Tensor) -> Tensor:
+def weigh(scores: Tensor, w: Tensor) -> Tensor:
     """Sum scores (N,) or (N, D) over the rows."""
     return (scores * (w if scores.ndim == 1 else w[:, None])).sum(0)
 
 
-def _average(scores: Tensor, w: Tensor) -> list[Tensor]:
+def average(scores: Tensor, w: Tensor) -> list[Tensor]:
     """Return the sums of a mean of scores (N,), or of the rows' means of scores (N, D)."""
-    return [_weigh(scores if scores.ndim == 1 else scores.mean(1, dtype=torch.float64), w), w.sum()]
+    return [weigh(scores if scores.ndim == 1 else scores.mean(1, dtype=torch.float64), w), w.sum()]
 
 
 def _count(indices: Tensor, w: Tensor, size: int) -> Tensor:
@@ -115,16 +122,16 @@ def _pick_true(pred: Tensor, y: Tensor) -> Tensor:
 
 def _sum_log_loss(metric: Metric, b: Scored) -> list[Tensor]:
     if b.pred.shape[1] > 1:
-        return _average(-_pick_true(b.pred, b.y)[:, 0].double().clamp(min=EPSILON).log(), b.w)
+        return average(-_pick_true(b.pred, b.y)[:, 0].double().clamp(min=EPSILON).log(), b.w)
     logs = torch.cat([1 - b.pred, b.pred], 1).double().clamp(min=EPSILON).log()
-    return _average((b.y - 1) * logs[:, 0] - b.y * logs[:, 1], b.w)
+    return average((b.y - 1) * logs[:, 0] - b.y * logs[:, 1], b.w)
 
 
 def _sum_top_k(metric: classes.TopKAccuracy, b: Scored) -> list[Tensor]:
     pred = torch.cat([1 - b.pred, b.pred], 1) if b.pred.shape[1] == 1 else b.pred
     true = _pick_true(pred, b.y)
     is_earlier = torch.arange(pred.shape[1], device=pred.device) < b.y[:, None]
-    return _average((~(pred <= true) | ((pred == true) & is_earlier)).sum(1) < metric.k, b.w)
+    return average((~(pred <= true) | ((pred == true) & is_earlier)).sum(1) < metric.k, b.w)
 
 
 def _sum_per_class(metric: Metric, b: Scored, unseen: int = 0) -> list[Tensor]:
@@ -158,28 +165,28 @@ def _subtract(b: Scored) -> Tensor:
 
 def _sum_r2(metric: Metric, b: Scored) -> list[Tensor]:
     _, y = _flatten(b)
-    return [b.w.sum(), _weigh(torch.cat([y, y.square(), _subtract(b).square()], 1), b.w)]
+    return [b.w.sum(), weigh(torch.cat([y, y.square(), _subtract(b).square()], 1), b.w)]
 
 
 def _sum_pinball(metric: values.Pinball, b: Scored) -> list[Tensor]:
-    return _average(compute_pinball(torch.sub(*_flatten(b)), b.c.tensor(np.array(metric.quantiles), b.w.dtype)), b.w)
+    return average(compute_pinball(torch.sub(*_flatten(b)), b.c.tensor(np.array(metric.quantiles), b.w.dtype)), b.w)
 
 
 def _sum_coverage(metric: Metric, b: Scored) -> list[Tensor]:
     pred, y = _flatten(b)
-    return _average(y <= pred if pred.shape == y.shape else (pred[:, :1] <= y) & (y <= pred[:, -1:]), b.w)
+    return average(y <= pred if pred.shape == y.shape else (pred[:, :1] <= y) & (y <= pred[:, -1:]), b.w)
 
 
 def _sum_deviance(metric: values.Deviance, b: Scored) -> list[Tensor]:
     pred, y = _flatten(b)
-    return _average(compute_deviance(y, pred.clamp(min=EPSILON), metric.power or 1.0, b.c), b.w)
+    return average(compute_deviance(y, pred.clamp(min=EPSILON), metric.power or 1.0, b.c), b.w)
 
 
 def _sum_matches(metric: Metric, b: Scored) -> list[Tensor]:
     similarities = compare_with_candidates(b.z, b.y)
     positives = similarities.diagonal().clone()
     similarities.diagonal().fill_(-math.inf)
-    return _average(positives > similarities.amax(1), b.w)
+    return average(positives > similarities.amax(1), b.w)
 
 
 def _sum_loss_ratio(metric: Metric, b: Scored) -> list[Tensor]:
@@ -211,45 +218,16 @@ def _sum_label(metric: Metric, head: Head, b: Scored) -> list[Tensor]:
     return [b.w.sum(), *(_sum_per_class(metric, b, unseen=1) if is_per_class else sum_metric(metric, b))]
 
 
-def _sum_mase(metric: Any, b: Scored) -> list[Tensor]:
-    app = sys.modules[FORECASTS]
-    factors, naive = b.y[:, app.MASE_FACTOR], b.y[:, app.NAIVE_MASE]
-
-    def score(weights: Sequence[float]) -> Tensor:
-        errors, shares = compare_forecasts(b.z, b.y, weights)
-        return (errors.abs() * shares).sum(1) * factors
-
-    if not metric.of_baseline:
-        scores = [score(metric.weights)]
-    else:
-        scores = [naive, score((0, 1, 0, 0)), score((0, 0, 0, 1))] if app._has_simple(b.z, b.y) else [naive] * 3
-    return [_weigh(torch.stack([*scores, (factors > 0).to(factors.dtype)], 1), b.w)]
-
-
-def _sum_interval_coverage(metric: Any, b: Scored) -> list[Tensor]:
-    change = b.y[:, sys.modules[FORECASTS].CHANGE, None]
-    errors, shares = compare_forecasts(b.z, b.y, metric.weights)
-    is_counted = (shares > 0) & (change > 0)
-    is_covered = (change * b.pred[:, 0] <= errors) & (errors <= change * b.pred[:, 1]) & is_counted
-    return [_weigh(is_covered.sum(1), b.w), _weigh(is_counted.sum(1), b.w)]
-
-
-def _sum_ranks(metric: Any, b: Scored) -> list[Tensor]:
-    ranks = (b.y if metric.is_baseline else b.z[:, RANK]).double()
-    is_listed = ranks < (metric.k or math.inf)
-    return _average(is_listed / (ranks + 2).log2() if metric.kind == "ndcg" else is_listed, b.w)
-
-
-_FORMULAS: dict[type | str, Callable[[Any, Scored], list[Tensor]]] = {
-    classes.Accuracy: lambda metric, b: _average(_predict_classes(b.pred) == b.y, b.w),
+_FORMULAS: dict[type, Formula] = {
+    classes.Accuracy: lambda metric, b: average(_predict_classes(b.pred) == b.y, b.w),
     classes.LogLoss: _sum_log_loss,
     classes.TopKAccuracy: _sum_top_k,
     classes.ConfusionMatrix: _sum_confusions,
     classes.AUC: _sum_auc,
     **dict.fromkeys((classes.Precision, classes.Recall, classes.F1, classes.MeanIoU), _sum_per_class),
-    values.MeanSquaredError: lambda metric, b: _average(_subtract(b).square(), b.w),
-    values.MeanAbsoluteError: lambda metric, b: _average(_subtract(b).abs(), b.w),
-    values.RootMeanSquaredError: lambda metric, b: [b.w.sum(), _weigh(_subtract(b).square(), b.w)],
+    values.MeanSquaredError: lambda metric, b: average(_subtract(b).square(), b.w),
+    values.MeanAbsoluteError: lambda metric, b: average(_subtract(b).abs(), b.w),
+    values.RootMeanSquaredError: lambda metric, b: [b.w.sum(), weigh(_subtract(b).square(), b.w)],
     values.R2: _sum_r2,
     values.Pinball: _sum_pinball,
     values.Coverage: _sum_coverage,
@@ -258,8 +236,4 @@ _FORMULAS: dict[type | str, Callable[[Any, Scored], list[Tensor]]] = {
     MatchAccuracy: _sum_matches,
     LossRatio: _sum_loss_ratio,
     LabelMean: _sum_labels,
-    f"{FORECASTS}.MASE": _sum_mase,
-    f"{FORECASTS}.IntervalCoverage": _sum_interval_coverage,
-    "sparkdl.apps.anomalies.metrics.ReconstructionError": lambda metric, b: _average(b.pred, b.w * (b.y[:, 0] != 1)),
-    "sparkdl.apps.recommendation.ranking.RankMetric": _sum_ranks,
 }

@@ -31,10 +31,10 @@ def create_metric_sums(metrics: MetricSet) -> MetricSums | None:
     Return None if the host must compute it, as for a user's metric, or the options that only evaluation uses.
     """
     loss = metrics.loss
-    if not metrics._reported_metrics:
+    if not metrics.reported_metrics:
         return lambda z, y, w, c: z.new_zeros(0, dtype=torch.float64)
     is_for_evaluation = metrics.targets or metrics.unseen or metrics.threshold or has_choices(loss)
-    if is_for_evaluation or not all(can_sum(metric) for _, metric, _ in metrics._reported_metrics):
+    if is_for_evaluation or not all(can_sum(metric) for _, metric, _ in metrics.reported_metrics):
         return None
     if type(loss) is PerStep or (type(loss) is PerPixel and not loss.takes_masks):
         loss = loss.loss
@@ -52,10 +52,10 @@ def _sum_batch(metrics: MetricSet, z: Tensor, y: Tensor, w: Tensor | None, c: Pa
         is_kept = y != ignored
         y = y * is_kept
         w = w * is_kept
-    pred = predict(loss, z.double() if metrics._needs_float64 else z, c)
+    pred = predict(loss, z.double() if metrics.needs_float64 else z, c)
     batch = Scored(z, pred, y.long() if loss.target == "classes" else y, w, c, {})
     sums = list[Tensor]()
-    for _, metric, _ in metrics._reported_metrics:
+    for _, metric, _ in metrics.reported_metrics:
         if isinstance(metric, EntityF1) and isinstance(metrics.loss, PerStep):
             sums += sum_entities(metrics.loss.tags, *sequences, c)
         else:
@@ -74,9 +74,9 @@ def _adapt_and_sum(metrics: MetricSet, metric: Metric, b: Scored) -> list[Tensor
         offset = b.c.tensor(metrics.target_mean_for_r2.reshape(pred.shape[1:]), torch.float64)
         y = y.reshape(pred.shape) - offset
         pred = pred - offset
-    if isinstance(metric, PerClassMetric) and metrics._averages_tags(metric):
+    if isinstance(metric, PerClassMetric) and metrics.averages_tags(metric):
         return sum_tags(pred, y.reshape(pred.shape), w)
-    if metrics._is_multilabel(metric):
+    if metrics.is_multilabel(metric):
         pred = pred.reshape(-1, 1)
         y = y.flatten() if isinstance(metric, LogLoss) else (y.flatten() > 0.5).long()
         w = repeat_rows(w, outputs)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from sparkdl._base.inputs import Inputs
+from sparkdl.device import forward_passes  # noqa: F401 - it fills the tables of `lowering`
 from sparkdl.device.lowering import LossSums, run_layer, run_loss
 from sparkdl.device.passes import HALVES, Pass, Rows, upload
 from sparkdl.nn.layer import Ctx

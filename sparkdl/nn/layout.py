@@ -13,9 +13,9 @@ from numpy.typing import DTypeLike
 from sparkdl._base.limits import MAX_PARAMETERS
 from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.initializers import initialize_in_place, skip_draws
 from sparkdl.nn.layer import Params, ParamSpec
+from sparkdl.nn.param_tree import ParamTree
 from sparkdl.ops.int8 import Int8Matrix
 
 

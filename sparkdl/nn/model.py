@@ -259,7 +259,7 @@ class Model:
             return max(1, min(DEVICE_CHUNK_ROWS, DEVICE_CHUNK_BYTES // max(row_bytes, 1)))
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
         factor = NON_AVX512_FACTOR if are_kernels_enabled(dtype) and not has_avx512() else 1
-        cached_rows = max(self._least_chunk_rows, factor * max_values // max(self._activations_per_sample, 1))
+        cached_rows = max(self._least_chunk_rows, factor * max_values // max(self.activations_per_sample, 1))
         return max(1, min(CHUNK_ROWS, cached_rows, max_values // max(math.prod(self.in_shape), 1)))
 
     @cached_property
@@ -268,8 +268,11 @@ class Model:
         return PACKED_CHUNK_ROWS if is_packed else MIN_CHUNK_ROWS
 
     @cached_property
-    def _activations_per_sample(self) -> int:
-        """Number of activation values that the layers read and write per sample."""
+    def activations_per_sample(self) -> int:
+        """Number of activation values that the layers read and write per sample.
+
+        :meta private:
+        """
         cost = self.net.estimate_cost(self.in_shape)
         return cost.moved - cost.parameters
 

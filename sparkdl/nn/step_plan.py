@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any, Protocol, cast
 
 from sparkdl._base.typing import Array
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.gradients import Gradients
+from sparkdl.nn.param_tree import ParamTree
 
 
 class _Layout(Protocol):

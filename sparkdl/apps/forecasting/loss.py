@@ -61,7 +61,8 @@ def build_targets(windows: Windows, naive_errors: Array | None = None, *, has_si
     return np.column_stack([*columns, windows.change * is_varying, scale * per_unit, naive]).astype(np.float32)
 
 
-def _has_simple(z: Array, y: Array) -> bool:
+def has_simple(z: Array, y: Array) -> bool:
+    """Return whether the targets also hold the simple forecasts: the trend and the last value."""
     return bool(y.shape[1] > z.shape[2] - CHANGE)
 
 
@@ -69,7 +70,7 @@ def compare(z: Array, y: Array, weights: Sequence[float] | Array = NETWORK_ONLY)
     """Return the errors (N, H) of the combined median, and each step's share (N, H) of its window, 0 in gaps."""
     horizon = z.shape[2]
     median = z[:, 0]
-    if tuple(weights) != NETWORK_ONLY and _has_simple(z, y):
+    if tuple(weights) != NETWORK_ONLY and has_simple(z, y):
         trend, last = np.split(y[:, horizon:IS_IDLE], 2, axis=1)
         median = weights[0] * median + weights[1] * trend + weights[3] * last
     is_known = y[:, :horizon] != MISSING
@@ -85,7 +86,7 @@ def compute_mase(z: Array, y: Array, weights: Sequence[float]) -> Array:
 
 def compute_simple_mase(z: Array, y: Array) -> Array:
     """Return the MASE (3, N) of the seasonal naive forecast, the trend and the last value."""
-    if not _has_simple(z, y):
+    if not has_simple(z, y):
         return np.tile(y[:, NAIVE_MASE], (3, 1))
     return np.array([y[:, NAIVE_MASE], *(compute_mase(z, y, weights) for weights in ((0, 1, 0, 0), (0, 0, 0, 1)))])
 
@@ -205,7 +206,7 @@ class CalibrationFactors(Metric):
         distances = y[:, CHANGE, None] * _softplus(np.where(is_above, z[:, 2], z[:, 1]))
         is_used = (shares > 0) & (distances > 0)
         bins = np.searchsorted(EDGES[:-1], np.abs(errors[is_used]) / distances[is_used])
-        is_idle = y[:, IS_IDLE, None] > 0 if _has_simple(z, y) else False
+        is_idle = y[:, IS_IDLE, None] > 0 if has_simple(z, y) else False
         acc += np.bincount(bins + len(EDGES) * (is_above + 2 * is_idle)[is_used], minlength=len(acc))
 
     def result(self, acc: Array) -> list[Any]:

@@ -21,20 +21,20 @@ GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 SPLIT = np.uint64(0x5851F42D4C957F2D)  # makes the split independent of the order
 
 # NumPy's operators take arrays without axes sooner than scalars.
-_MIX_ROUNDS = [
+MIX_ROUNDS = [
     (np.array(shift, np.uint64), np.array(factor, np.uint64))
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB))
 ]
-_LAST_SHIFT = np.array(31, np.uint64)
+LAST_SHIFT = np.array(31, np.uint64)
 
 
 def mix64(z: Array) -> Array:
     """Hash a uint64 array in place with the invertible SplitMix64 bit mixer (Steele, Lea and Flood 2014)."""
     t = np.empty_like(z)
-    for shift, factor in _MIX_ROUNDS:
+    for shift, factor in MIX_ROUNDS:
         z ^= np.right_shift(z, shift, t)
         z *= factor
-    z ^= np.right_shift(z, _LAST_SHIFT, t)
+    z ^= np.right_shift(z, LAST_SHIFT, t)
     return z
 
 

@@ -42,9 +42,9 @@ def _pool_events(layer: EventPooling, p: Tensors, x: Rows, c: Pass) -> Tensor:
     distances, numbers, indices, is_real = events.to(c.dtype).split(widths, 1)
     with c.disable_autocast():
         h = torch.cat([numbers, is_real], 1) @ p["U"].to(c.dtype)
-        decay = distances @ (RATE_GAIN * p["rates"] + c.tensor(layer._initial_rates)).exp()
+        decay = distances @ (RATE_GAIN * p["rates"] + c.tensor(layer.initial_rates)).exp()
     if layer.sizes:
-        h = h + look_up(p["E"] * c.tensor(layer._scales), c.to_indices(indices, sum(layer.sizes))).sum(1)
+        h = h + look_up(p["E"] * c.tensor(layer.table_scales), c.to_indices(indices, sum(layer.sizes))).sum(1)
     weights = (-decay.clamp(max=MAX_DECAY)).exp() * is_real
     terms = weights[:, :, None] * torch.cat([h.relu(), is_real], 1)[:, None]
     sums, totals = terms.new_zeros(len(x), *terms.shape[1:]).index_add_(0, owners, terms).split([layer.dim, 1], 2)

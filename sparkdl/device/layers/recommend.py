@@ -70,7 +70,7 @@ def _encode(layer: NextItem, p: Tensors, inputs: Tensor, is_real: Tensor, c: Pas
 
 
 def _apply(layer: NextItem, part: str, p: Tensors, h: Tensor, c: Pass) -> Tensor:
-    return run_layer(layer._parts[part], p[part], h.flatten(0, 1), c).unflatten(0, h.shape[:2])
+    return run_layer(layer.part_layers[part], p[part], h.flatten(0, 1), c).unflatten(0, h.shape[:2])
 
 
 def _score(
@@ -100,6 +100,6 @@ def _score(
 
 def _pad_candidates(layer: NextItem, table_rows: int, ctx: Ctx) -> tuple[Array, Array]:
     """Return a pass's candidates and their weights, after enough padding rows to give all steps the same size."""
-    sample = layer._choose_candidates(ctx, table_rows)
+    sample = layer.choose_candidates(ctx, table_rows)
     padding = (round_up(max(len(sample.rows), min(layer.negatives + 2, layer.items + 1))) - len(sample.rows), 0)
     return np.pad(sample.rows, padding), np.pad(1 / sample.probabilities, padding, constant_values=1)

@@ -14,7 +14,7 @@ from sparkdl._base.typing import Array
 from sparkdl.device.lowering import Tensors, lowers
 from sparkdl.device.passes import Pass, Rows
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
-from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, _ColumnLayout
+from sparkdl.nn.layers.tabular import NUMBERS, ColumnLayout, TableEmbedding
 from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
 
 ROWS_PER_PRODUCT = 256  # a batched product does not divide its inner axis, which in the backward pass holds the rows
@@ -28,9 +28,9 @@ def _embed_table(layer: TableEmbedding, p: Tensors, x: Rows, c: Pass) -> Tensor:
     layer.out_shape(tuple(x.shape[1:]))
     x = read_rows(x, c)
     parts = list(_embed_categories(layer, p, x, c))
-    if layer._binned_columns:
-        parts.append((_embed_numbers(layer, p[NUMBERS], x, c), _list_outputs(layer._binned_columns)))
-    if plain := [each for each in layer._other_columns if not each.column.size]:
+    if layer.binned_columns:
+        parts.append((_embed_numbers(layer, p[NUMBERS], x, c), _list_outputs(layer.binned_columns)))
+    if plain := [each for each in layer.other_columns if not each.column.size]:
         parts.append((x.index_select(1, c.tensor(_list_inputs(plain))).to(c.dtype), _list_outputs(plain)))
     return _arrange(parts, c)
 
@@ -39,16 +39,16 @@ def _embed_table(layer: TableEmbedding, p: Tensors, x: Rows, c: Pass) -> Tensor:
 def _embed_features(layer: FeatureTokens, p: Tensors, x: Rows, c: Pass) -> Tensor:
     layer.out_shape(tuple(x.shape[1:]))
     x = read_rows(x, c)
-    embedded, others = layer._embedded_and_linear_indices
+    embedded, others = layer.embedded_and_linear_indices
     parts = []
-    if layer._embedding_layer is not None:
-        y = _embed_table(layer._embedding_layer, p, x.index_select(1, c.tensor(embedded)), c)
-        parts.append((y.unflatten(1, (-1, layer.dim)), np.flatnonzero(layer._embedded_column_mask)))
+    if layer.embedding_layer is not None:
+        y = _embed_table(layer.embedding_layer, p, x.index_select(1, c.tensor(embedded)), c)
+        parts.append((y.unflatten(1, (-1, layer.dim)), np.flatnonzero(layer.embedded_column_mask)))
     if len(others):
-        owners = np.searchsorted(layer._linear_weight_offsets, np.arange(len(others)), side="right") - 1
+        owners = np.searchsorted(layer.linear_weight_offsets, np.arange(len(others)), side="right") - 1
         terms = x.index_select(1, c.tensor(others)).to(c.dtype)[..., None] * p["values"]["W"]
         y = p["values"]["b"].expand(len(x), -1, -1).index_add(1, c.tensor(owners), terms)
-        parts.append((y, np.flatnonzero(~layer._embedded_column_mask)))
+        parts.append((y, np.flatnonzero(~layer.embedded_column_mask)))
     return _arrange(parts, c)
 
 
@@ -90,8 +90,8 @@ def look_up(table: Tensor, indices: Tensor) -> Tensor:
 
 def _embed_categories(layer: TableEmbedding, p: Tensors, x: Tensor, c: Pass) -> Iterator[Part]:
     """Look up the columns with equal list lengths and embedding sizes in one joined table."""
-    groups = defaultdict[tuple[int, int], list[_ColumnLayout]](list)
-    for each in layer._columns:
+    groups = defaultdict[tuple[int, int], list[ColumnLayout]](list)
+    for each in layer.column_layouts:
         if each.column.size:
             groups[each.column.width, p[each.param_name]["E"].shape[1]].append(each)
     for (length, _), columns in groups.items():
@@ -107,14 +107,14 @@ def _embed_categories(layer: TableEmbedding, p: Tensors, x: Tensor, c: Pass) -> 
 
 def _embed_numbers(layer: TableEmbedding, p: Tensors, x: Tensor, c: Pass) -> Tensor:
     """Multiply [the filled share of each bin, is missing, 1, z] by [w, v, l], for each of the J binned columns."""
-    cells = x.index_select(1, c.tensor(_list_inputs(layer._binned_columns))).to(c.dtype)
+    cells = x.index_select(1, c.tensor(_list_inputs(layer.binned_columns))).to(c.dtype)
     pieces = math.gcd(len(x), max(1, len(x) // ROWS_PER_PRODUCT))
     position, z = cells.view(pieces, len(x) // pieces, len(p["w"]), 2).transpose(1, 2).split(1, 3)
-    shares = (position - c.tensor(np.arange(float(layer._bin_count)))).clamp(0, 1)
+    shares = (position - c.tensor(np.arange(float(layer.bin_count)))).clamp(0, 1)
     encoded = torch.cat([shares, (position < 0).to(c.dtype), torch.ones_like(z), z], 3)
     with c.disable_autocast():
         y = encoded @ torch.cat([p["w"], p["v"][:, None], p["l"][:, None]], 1)
-    if layer._has_waves:
+    if layer.has_waves:
         angles = torch.addcmul(p["p"][:, None], z, p["f"][:, None], value=math.tau)
         y = torch.addcmul(y, angles.cos(), p["a"][:, None])
     return y.transpose(1, 2).flatten(2).flatten(0, 1)
@@ -132,9 +132,9 @@ def _join(tensors: Sequence[Tensor], axis: int) -> Tensor:
     return torch.cat(tensors, axis) if len(tensors) > 1 else tensors[0]
 
 
-def _list_inputs(columns: Sequence[_ColumnLayout]) -> Array:
+def _list_inputs(columns: Sequence[ColumnLayout]) -> Array:
     return np.asarray(np.r_[tuple(each.inputs for each in columns)])
 
 
-def _list_outputs(columns: Sequence[_ColumnLayout]) -> Array:
+def _list_outputs(columns: Sequence[ColumnLayout]) -> Array:
     return np.asarray(np.r_[tuple(each.outputs for each in columns)])

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
-from sparkdl.device.losses.denoising import DENOISING, compute_row_errors
+from sparkdl.device.applications import look_up_type
 from sparkdl.device.losses.embeddings import normalize
-from sparkdl.device.losses.forecasts import FORECASTS
-from sparkdl.device.lowering import look_up_type
 from sparkdl.device.passes import Pass
 from sparkdl.nn.layers.batch_ensemble import MemberMean
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.losses.contrastive import InBatchContrastive
-from sparkdl.nn.losses.graph import GraphLoss
-from sparkdl.nn.losses.multitask import MultiTask
+from sparkdl.nn.losses.graph import GraphLoss, get_counted_graph
+from sparkdl.nn.losses.multitask import MultiTask, list_heads
 from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import MAX_ASINH, AsinhScaled, Standardized
 from sparkdl.nn.losses.vector import KLDivergence
@@ -28,11 +25,16 @@ from sparkdl.nn.losses.vector import KLDivergence
 Link = Callable[[Any, Tensor, Pass], Tensor]
 
 
+def predicts(kind: type[Loss]) -> Callable[[Link], Link]:
+    """Register `function(loss, z, c)` for the predictions of an application's loss."""
+    return functools.partial(_LINKS.setdefault, kind)
+
+
 def can_predict(loss: Loss) -> bool:
     """Return whether `predict` supports a loss, which it does not if a user's class computes the predictions."""
     if isinstance(loss, GraphLoss) and loss.predicted is not None:
-        return all(output.varying_axis is None for output in loss._graph.inputs[:-1])
-    inner = [loss.loss] if isinstance(loss, MemberMean | AsinhScaled) else [head.loss for head in loss._list_heads()]
+        return all(output.varying_axis is None for output in get_counted_graph(loss).inputs[:-1])
+    inner = [loss.loss] if isinstance(loss, MemberMean | AsinhScaled) else [head.loss for head in list_heads(loss)]
     return _find_link(loss) is not None and all(map(can_predict, inner))
 
 
@@ -76,12 +78,7 @@ def _rescale(z: Tensor, scales: Any, shifts: Any, c: Pass) -> Tensor:
     return torch.addcmul(shifts, z[..., None].flatten(1), scales).view(z.shape)
 
 
-def _predict_intervals(loss: Any, z: Tensor, c: Pass) -> Tensor:
-    factors = loss.to_predictions(np.zeros((1, 3, 1))) / math.log(2)  # the softplus of 0
-    return c.tensor(factors) * F.softplus(z[:, 1:])
-
-
-_LINKS: dict[type | str, Link] = {
+_LINKS: dict[type, Link] = {
     Loss: _predict_plainly,
     GraphLoss: _predict_imported,
     KLDivergence: lambda loss, z, c: z.softmax(-1),
@@ -90,8 +87,6 @@ _LINKS: dict[type | str, Link] = {
     Standardized: lambda loss, z, c: _rescale(z, loss.std, loss.mean, c),
     AsinhScaled: _invert_asinh,
     MemberMean: lambda loss, z, c: predict(loss.loss, z.flatten(0, 1), c).unflatten(0, z.shape[:2]).mean(1),
-    MultiTask: lambda loss, z, c: torch.cat([predict(h.loss, z[:, h.outputs], c) for h in loss._list_heads()], 1),
+    MultiTask: lambda loss, z, c: torch.cat([predict(h.loss, z[:, h.outputs], c) for h in list_heads(loss)], 1),
     InBatchContrastive: lambda loss, z, c: (normalize(z[:, :1]) * normalize(z[:, 1:])).sum(2),
-    f"{FORECASTS}.ForecastLoss": _predict_intervals,
-    f"{DENOISING}.DenoisingLoss": compute_row_errors,
 }

@@ -25,7 +25,7 @@ def _standardized(loss: Standardized, z: Tensor, y: Tensor, w: Tensor | None, c:
     if find_lowering(type(loss.loss)) is None:  # `run_loss` gives no loss per element
         return run_loss_on_host(loss, z, y, w, c)
     check_batch(loss, z, y, w)
-    mean, std, units = (c.tensor(v, torch.float64) for v in (loss.mean, loss.std, loss._factors_to_original_units))
+    mean, std, units = (c.tensor(v, torch.float64) for v in (loss.mean, loss.std, loss.factors_to_original_units))
     shape = len(z), len(loss.std)
     return sum_losses(_compute_errors(loss.loss, z.reshape(shape) * std, y.reshape(shape) - mean) / units, w)
 

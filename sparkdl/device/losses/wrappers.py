@@ -16,7 +16,7 @@ from sparkdl.nn.layers.batch_ensemble import MemberMean
 from sparkdl.nn.losses.basic import ElementwiseLoss, Head
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.losses.joint import Joint, Reconstruction
-from sparkdl.nn.losses.multitask import MultiTask
+from sparkdl.nn.losses.multitask import MultiTask, list_heads
 from sparkdl.nn.losses.pixels import PerPixel, PerPosition, PerStep
 
 
@@ -48,7 +48,7 @@ def _per_position(loss: PerPosition, z: Tensor, y: Tensor, w: Tensor | None, c: 
 def _multi_task(loss: MultiTask, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
     check_batch(loss, z, y, w)
     totals = []
-    for head, outputs in zip(loss._list_heads(), z.split(list(loss.widths), 1), strict=True):
+    for head, outputs in zip(list_heads(loss), z.split(list(loss.widths), 1), strict=True):
         is_known = find_known(head, y)
         target = y[:, head.column].where(is_known, 0)
         weights = scale_weights(w, is_known) * head.weight
@@ -60,7 +60,7 @@ def _multi_task(loss: MultiTask, z: Tensor, y: Tensor, w: Tensor | None, c: Pass
 def _joint(loss: Joint, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
     check_batch(loss, z, y, w)
     totals = []
-    terms = zip(loss._iter_loss_terms(), loss.build_output_slices(), loss._build_target_slices(), strict=True)
+    terms = zip(loss.iter_loss_terms(), loss.build_output_slices(), loss.build_target_slices(), strict=True)
     for (inner, shape, weight), outputs, targets in terms:
         if inner.target == "classes":
             target = y[:, targets.start].long()

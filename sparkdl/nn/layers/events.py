@@ -68,13 +68,13 @@ class EventPooling(Layer):
             raise InvalidValueError(
                 f'EventPooling takes one column of the kind "events", of shape (1,); got {tuple(in_shape)}.'
             )
-        return (self._initial_rates.shape[1] * (self.dim + 1),)
+        return (self.initial_rates.shape[1] * (self.dim + 1),)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {
             "U": ParamSpec((self.numbers + 1, self.dim), RandomNormal((self.numbers + 1) ** -0.5)),
-            "E": ParamSpec((len(self._scales), self.dim), RandomNormal(0.02)),
-            "rates": ParamSpec(self._initial_rates.shape, Zeros()),
+            "E": ParamSpec((len(self.table_scales), self.dim), RandomNormal(0.02)),
+            "rates": ParamSpec(self.initial_rates.shape, Zeros()),
         }
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
@@ -86,8 +86,8 @@ class EventPooling(Layer):
                 raise InvalidValueError(f"EventPooling takes indices in 0..{size - 1}; got {index.max():g}.")
         dtype = p["U"].dtype
         starts = np.append(0, lengths.cumsum())
-        E = p["E"] * self._scales.astype(dtype)
-        rates = np.exp(RATE_GAIN * p["rates"] + self._initial_rates.astype(dtype))
+        E = p["E"] * self.table_scales.astype(dtype)
+        rates = np.exp(RATE_GAIN * p["rates"] + self.initial_rates.astype(dtype))
         arguments = events.astype(dtype, copy=False), starts, p["U"], E, rates
         sums, totals = pool_events(*arguments)
         y = np.concatenate([sums / (totals[..., None] + PRIOR), np.log1p(totals)[..., None]], axis=2)
@@ -101,25 +101,31 @@ class EventPooling(Layer):
         dU, dE, drates = pool_events_grad(events, starts, U, E, rates, dsums, dtotals)
         for name, grad in (
             ("U", dU),
-            ("E", dE * self._scales.astype(dE.dtype)),
+            ("E", dE * self.table_scales.astype(dE.dtype)),
             ("rates", RATE_GAIN * drates * rates),
         ):
             add_gradient(get_accumulator(g, name), grad)
         return np.zeros((len(dy), 1), dy.dtype)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        madds = self.events * self.dim * (self.numbers + len(self.sizes) + self._initial_rates.shape[1])
+        madds = self.events * self.dim * (self.numbers + len(self.sizes) + self.initial_rates.shape[1])
         return add_memory_cost(self, in_shape, Cost(madds=madds, work=2 * madds, depth=2))
 
     @cached_property
-    def _scales(self) -> Array:
-        """The scale (V, 1) of each embedding. It makes rare values learn slowly, so they do not memorize histories."""
+    def table_scales(self) -> Array:
+        """The scale (V, 1) of each embedding. It makes rare values learn slowly, so they do not memorize histories.
+
+        :meta private:
+        """
         ranks = np.concatenate([np.arange(size) for size in self.sizes or (1,)])
         return FREQUENT_VALUES / (FREQUENT_VALUES + ranks[:, None])
 
     @cached_property
-    def _initial_rates(self) -> Array:
-        """The initial log rates (distances, heads). Each match has one head for all events and one for recent ones."""
+    def initial_rates(self) -> Array:
+        """The initial log rates (distances, heads). Each match has one head for all events and one for recent ones.
+
+        :meta private:
+        """
         heads = [{0: rate} for rate in POSITION_RATES]
         heads += [{1: rate} for rate in AGE_RATES if self.has_age]
         distances = 1 + self.has_age + self.matches

@@ -78,8 +78,11 @@ class NextItem(Layer):
         Dropout(self.dropout)  # checks the rate
 
     @cached_property
-    def _parts(self) -> dict[str, Layer]:
-        """The sublayers, each of which maps a matrix with one row per event."""
+    def part_layers(self) -> dict[str, Layer]:
+        """The sublayers, each of which maps a matrix with one row per event.
+
+        :meta private:
+        """
         drop = Dropout(INNER_DROPOUT * self.dropout)
         mlp = Sequential([Dense(2 * self.width), GELU(), drop, Dense(self.width), drop])
         attention = {"qkv": Dense(3 * self.width), "out": Sequential([Dense(self.width), drop])}
@@ -98,7 +101,7 @@ class NextItem(Layer):
         specs = {ITEM_TABLE: ParamSpec((self.items + 1, self.width), EMBEDDING_INIT)}
         if self.ordered:
             specs["positions"] = ParamSpec((in_shape[0] - 1, self.width), EMBEDDING_INIT)
-        for part, layer in self._parts.items():
+        for part, layer in self.part_layers.items():
             specs |= {f"{part}/{name}": spec for name, spec in layer.declare_params((self.width,)).items()}
         return specs
 
@@ -158,7 +161,7 @@ class NextItem(Layer):
         scored = None if ctx.train else np.cumsum(lengths)[lengths > 0] - 1
         encoding = _Encoding(self, inputs, lengths, ctx)
         h = encoding.forward(p, scored)
-        sample = self._choose_candidates(ctx, len(table))
+        sample = self.choose_candidates(ctx, len(table))
         softmax = _SampledSoftmax(table, sample, h, targets if scored is None else targets[scored])
         if not self.repeats:
             owner = np.repeat(np.arange(len(x)), lengths)
@@ -178,8 +181,11 @@ class NextItem(Layer):
             encoding.backward(p, softmax.backward(np.repeat(dy[:, LOSS], counts), g["items"]["E"]), g)
         return np.zeros(shape, dy.dtype)
 
-    def _choose_candidates(self, ctx: Ctx, table_rows: int) -> RowSample:
-        """Return the rows of the item table against which one forward pass scores its targets."""
+    def choose_candidates(self, ctx: Ctx, table_rows: int) -> RowSample:
+        """Return the rows of the item table against which one forward pass scores its targets.
+
+        :meta private:
+        """
         sample = ctx.sample
         if sample is None:
             sample = self.sample_rows(ctx.rng) if ctx.train and ctx.rng else _list_all_rows(table_rows)
@@ -250,11 +256,11 @@ class _Encoding:
         embed_grad(g["items"]["E"], self.items, dh)
 
     def _apply(self, part: str, p: Params, h: Array) -> Array:
-        y, self.saved[part] = self.net._parts[part].forward(p[part], h, self.ctx)
+        y, self.saved[part] = self.net.part_layers[part].forward(p[part], h, self.ctx)
         return y
 
     def _backprop(self, part: str, p: Params, dy: Array, g: Grads) -> Array:
-        return self.net._parts[part].backward(p[part], self.saved[part], dy, g[part], self.ctx)
+        return self.net.part_layers[part].backward(p[part], self.saved[part], dy, g[part], self.ctx)
 
 
 class _SampledSoftmax:

@@ -44,7 +44,7 @@ class _CategoryEmbeddingInitializer:
         return table
 
 
-class _ColumnLayout(NamedTuple):
+class ColumnLayout(NamedTuple):
     """Where a feature column's values are in an input row and in an output row."""
 
     column: Input
@@ -101,12 +101,12 @@ class TableEmbedding(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = dict[str, ParamSpec]()
-        if numbers := len(self._binned_columns):
-            shape = (numbers, self._bin_count + 1, self.dim)
-            specs[f"{NUMBERS}/w"] = ParamSpec(shape, RandomNormal(0.3 / self._bin_count**0.5))
+        if numbers := len(self.binned_columns):
+            shape = (numbers, self.bin_count + 1, self.dim)
+            specs[f"{NUMBERS}/w"] = ParamSpec(shape, RandomNormal(0.3 / self.bin_count**0.5))
             specs[f"{NUMBERS}/v"] = ParamSpec((numbers, self.dim), RandomNormal(0.1))
             specs[f"{NUMBERS}/l"] = ParamSpec((numbers, self.dim), RandomNormal(0.3))
-        if self._has_waves:
+        if self.has_waves:
             specs[f"{NUMBERS}/f"] = ParamSpec((numbers, self.dim), RandomNormal(self.frequency_scale))
             specs[f"{NUMBERS}/p"] = ParamSpec((numbers, self.dim), RandomNormal(3.0))
             specs[f"{NUMBERS}/a"] = ParamSpec((numbers, self.dim), Constant(0.3))
@@ -117,35 +117,35 @@ class TableEmbedding(Layer):
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        if x.shape[1:] != (self._columns[-1].inputs.stop,):
+        if x.shape[1:] != (self.column_layouts[-1].inputs.stop,):
             self.out_shape(x.shape[1:])
-        y = np.empty((len(x), self._columns[-1].outputs.stop), _get_first_array(p).dtype if p else x.dtype)
-        if self._binned_columns:
+        y = np.empty((len(x), self.column_layouts[-1].outputs.stop), _get_first_array(p).dtype if p else x.dtype)
+        if self.binned_columns:
             numbers = p[NUMBERS]
             embed_numbers(x, self._binned_positions, numbers["w"], numbers["v"], numbers["l"], y)
-        if self._has_waves:
+        if self.has_waves:
             y[:, self._wave_outputs] += embed_periodically(*self._list_wave_arguments(p, x, y.dtype))
         if self._category_columns:
             embed_columns(memoize(p, self._memo_key, self._collect_tables), x, y)
-        for column, name, inputs, outputs in self._other_columns:
+        for column, name, inputs, outputs in self.other_columns:
             y[:, outputs] = _embed_lists(p[name]["E"], x[:, inputs].astype(np.intp)) if column.size else x[:, inputs]
         return y, x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x = cache
-        if self._binned_columns:
-            grads = embed_numbers_grad(x, self._binned_positions, dy, self._bin_count, self.dim)
+        if self.binned_columns:
+            grads = embed_numbers_grad(x, self._binned_positions, dy, self.bin_count, self.dim)
             numbers = g[NUMBERS]
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
                 add_gradient(get_accumulator(numbers, name), grad)
-        if self._has_waves:
+        if self.has_waves:
             grads = embed_periodically_grad(*self._list_wave_arguments(p, x, dy.dtype), dy[:, self._wave_outputs])
             for name, grad in zip(WAVES, grads, strict=True):
                 add_gradient(get_accumulator(g[NUMBERS], name), grad.reshape(-1, self.dim))
         if self._category_columns:
             zero_untouched_gradients(g)
             embed_columns_grad(memoize(g, self._memo_key, self._collect_tables), x, dy)
-        for column, name, inputs, outputs in self._other_columns:
+        for column, name, inputs, outputs in self.other_columns:
             if column.size:
                 index = x[:, inputs].astype(np.intp)
                 samples, entries = np.nonzero(index)
@@ -157,7 +157,7 @@ class TableEmbedding(Layer):
 
         :meta private:
         """
-        return self._columns[column].outputs
+        return self.column_layouts[column].outputs
 
     def embed_some_columns(self, p: Params, x: Array, chosen: Collection[int]) -> tuple[Array, Array]:
         """Embed only the input columns in `chosen`. Return the embeddings and their positions in a full output row.
@@ -167,9 +167,9 @@ class TableEmbedding(Layer):
         if not chosen:
             return x[:, :0], np.arange(0)
         if len(chosen) == len(self.inputs):
-            return self.forward(p, x, Ctx(keep=False))[0], np.arange(self._columns[-1].outputs.stop)
-        layouts = [self._columns[j] for j in sorted(chosen)]
-        if self._binned_columns:
+            return self.forward(p, x, Ctx(keep=False))[0], np.arange(self.column_layouts[-1].outputs.stop)
+        layouts = [self.column_layouts[j] for j in sorted(chosen)]
+        if self.binned_columns:
             is_chosen = np.array([j in chosen for j, column in enumerate(self.inputs) if column.bins])
             p = {**p, NUMBERS: {name: array[is_chosen] for name, array in p[NUMBERS].items()}}
         columns, _, inputs, outputs = zip(*layouts, strict=True)
@@ -177,43 +177,60 @@ class TableEmbedding(Layer):
         return y, np.r_[outputs]
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        return {f"{name}/E": range(at.start, at.stop) for column, name, at, _ in self._columns if column.size}
+        return {f"{name}/E": range(at.start, at.stop) for column, name, at, _ in self.column_layouts if column.size}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[0]
         return add_memory_cost(self, in_shape, Cost(work=2 * width, depth=1))
 
     @cached_property
-    def _columns(self) -> list[_ColumnLayout]:
-        layouts = list[_ColumnLayout]()
+    def column_layouts(self) -> list[ColumnLayout]:
+        """The positions of each column in the input and the output.
+
+        :meta private:
+        """
+        layouts = list[ColumnLayout]()
         outputs = slice(0, 0)
         for column, inputs in Inputs(self.inputs).iter_column_slices():
             outputs = slice(outputs.stop, outputs.stop + self._get_output_width(column))
-            layouts.append(_ColumnLayout(column, escape_column_name(column), inputs, outputs))
+            layouts.append(ColumnLayout(column, escape_column_name(column), inputs, outputs))
         return layouts
 
     @cached_property
-    def _binned_columns(self) -> list[_ColumnLayout]:
-        return [layout for layout in self._columns if layout.column.bins]
+    def binned_columns(self) -> list[ColumnLayout]:
+        """The numeric columns that have bins.
+
+        :meta private:
+        """
+        return [layout for layout in self.column_layouts if layout.column.bins]
 
     @cached_property
-    def _category_columns(self) -> list[_ColumnLayout]:
+    def _category_columns(self) -> list[ColumnLayout]:
         """The columns with one category per row."""
-        return [layout for layout in self._columns if _holds_one_category(layout.column)]
+        return [layout for layout in self.column_layouts if _holds_one_category(layout.column)]
 
     @cached_property
-    def _other_columns(self) -> list[_ColumnLayout]:
-        """The lists of categories, and the numbers that pass through."""
-        return [layout for layout in self._columns if not (layout.column.bins or _holds_one_category(layout.column))]
+    def other_columns(self) -> list[ColumnLayout]:
+        """The lists of categories, and the numbers that pass through.
+
+        :meta private:
+        """
+        return [
+            layout for layout in self.column_layouts if not (layout.column.bins or _holds_one_category(layout.column))
+        ]
 
     @cached_property
     def _binned_positions(self) -> Array:
         """Where each binned column starts in an input row and in an output row, as an array (J, 2)."""
-        return np.array([(layout.inputs.start, layout.outputs.start) for layout in self._binned_columns], np.int64)
+        return np.array([(layout.inputs.start, layout.outputs.start) for layout in self.binned_columns], np.int64)
 
     @cached_property
-    def _has_waves(self) -> bool:
-        return bool(self.frequency_scale and self._binned_columns)
+    def has_waves(self) -> bool:
+        """Whether the embeddings of binned columns have a periodic term.
+
+        :meta private:
+        """
+        return bool(self.frequency_scale and self.binned_columns)
 
     @cached_property
     def _wave_outputs(self) -> Array | slice:
@@ -241,8 +258,12 @@ class TableEmbedding(Layer):
         )
 
     @cached_property
-    def _bin_count(self) -> int:
-        return max(layout.column.bins for layout in self._binned_columns)
+    def bin_count(self) -> int:
+        """The largest number of bins in a column.
+
+        :meta private:
+        """
+        return max(layout.column.bins for layout in self.binned_columns)
 
     def _get_output_width(self, column: Input) -> int:
         if column.size:

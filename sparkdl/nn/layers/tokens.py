@@ -62,77 +62,89 @@ class FeatureTokens(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = dict[str, ParamSpec]()
-        if self._embedding_layer is not None:
-            specs |= self._embedding_layer.declare_params(Inputs(self._embedding_layer.inputs))
-        if others := len(self._linear_weight_offsets):
-            specs["values/W"] = ParamSpec((len(self._embedded_and_linear_indices[1]), self.dim), RandomNormal(0.3))
+        if self.embedding_layer is not None:
+            specs |= self.embedding_layer.declare_params(Inputs(self.embedding_layer.inputs))
+        if others := len(self.linear_weight_offsets):
+            specs["values/W"] = ParamSpec((len(self.embedded_and_linear_indices[1]), self.dim), RandomNormal(0.3))
             specs["values/b"] = ParamSpec((others, self.dim), Zeros())
         return specs if self.init is None else {k: spec._replace(init=self.init) for k, spec in specs.items()}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _TokenCache]:
         self.out_shape(x.shape[1:])
-        inner, others = self._embedded_and_linear_indices
+        inner, others = self.embedded_and_linear_indices
         tokens, embedded, values = list[Array](), None, None
-        if self._embedding_layer is not None:
-            y, embedded = self._embedding_layer.forward(p, x[:, inner], ctx)
-            tokens.append(y.reshape(len(x), int(self._embedded_column_mask.sum()), self.dim))
+        if self.embedding_layer is not None:
+            y, embedded = self.embedding_layer.forward(p, x[:, inner], ctx)
+            tokens.append(y.reshape(len(x), int(self.embedded_column_mask.sum()), self.dim))
         if len(others):
             W, b = p["values"]["W"], p["values"]["b"]
             values = x[:, others].astype(W.dtype)
-            tokens.append(np.add.reduceat(values[:, :, None] * W, self._linear_weight_offsets, axis=1) + b)
+            tokens.append(np.add.reduceat(values[:, :, None] * W, self.linear_weight_offsets, axis=1) + b)
         if len(tokens) == 1:
             return tokens[0], _TokenCache(embedded, values)
         y = np.empty((len(x), *self.out_shape(x.shape[1:])), tokens[0].dtype)
-        y[:, self._embedded_column_mask], y[:, ~self._embedded_column_mask] = tokens
+        y[:, self.embedded_column_mask], y[:, ~self.embedded_column_mask] = tokens
         return y, _TokenCache(embedded, values)
 
     def backward(self, p: Params, cache: _TokenCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        if self._embedding_layer is not None:
-            rows = dy[:, self._embedded_column_mask].reshape(len(dy), int(self._embedded_column_mask.sum()) * self.dim)
-            self._embedding_layer.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
+        if self.embedding_layer is not None:
+            rows = dy[:, self.embedded_column_mask].reshape(len(dy), int(self.embedded_column_mask.sum()) * self.dim)
+            self.embedding_layer.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
         if cache.values is not None:
-            dtokens, columns = dy[:, ~self._embedded_column_mask], len(self._embedded_and_linear_indices[1])
-            owners = np.searchsorted(self._linear_weight_offsets, np.arange(columns), side="right") - 1
+            dtokens, columns = dy[:, ~self.embedded_column_mask], len(self.embedded_and_linear_indices[1])
+            owners = np.searchsorted(self.linear_weight_offsets, np.arange(columns), side="right") - 1
             add_gradient(g["values"]["W"], np.einsum("ns,nsd->sd", cache.values, dtokens[:, owners]))
             add_gradient(g["values"]["b"], dtokens.sum(axis=0))
         return np.zeros((len(dy), *Inputs(self.inputs)), dy.dtype) if ctx.dx else dy
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        inner = self._embedded_and_linear_indices[0]
-        known = {} if self._embedding_layer is None else self._embedding_layer.declare_embedding_lookups(in_shape)
+        inner = self.embedded_and_linear_indices[0]
+        known = {} if self.embedding_layer is None else self.embedding_layer.declare_embedding_lookups(in_shape)
         return {name: inner[list(at)].tolist() for name, at in known.items()}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
-        others = len(self._embedded_and_linear_indices[1])
+        others = len(self.embedded_and_linear_indices[1])
         work = estimate_dot_product_cost(self.dim, others, bias=True) if others else Cost()
         return add_memory_cost(self, in_shape, work.in_parallel_with(Cost(work=2 * tokens, depth=1)))
 
     @cached_property
-    def _embedded_column_mask(self) -> Array:
-        """A boolean array with one entry per column: True for categorical and binned numeric columns."""
+    def embedded_column_mask(self) -> Array:
+        """A boolean array with one entry per column: True for categorical and binned numeric columns.
+
+        :meta private:
+        """
         return np.array([bool(part.size or part.bins) for part in self.inputs])
 
     @cached_property
-    def _embedding_layer(self) -> TableEmbedding | None:
+    def embedding_layer(self) -> TableEmbedding | None:
+        """The layer that embeds the categorical and binned columns, if there are any.
+
+        :meta private:
+        """
         parts = [
-            replace(part, dim=0) for part, inner in zip(self.inputs, self._embedded_column_mask, strict=True) if inner
+            replace(part, dim=0) for part, inner in zip(self.inputs, self.embedded_column_mask, strict=True) if inner
         ]
         return TableEmbedding(parts, self.dim) if parts else None
 
     @cached_property
-    def _embedded_and_linear_indices(self) -> tuple[Array, Array]:
+    def embedded_and_linear_indices(self) -> tuple[Array, Array]:
         """Two arrays of indices into an input row: those of embedded features and those of the remaining features.
 
         Categorical and binned numeric features are embedded. The remaining features are projected linearly.
+
+        :meta private:
         """
-        inner = np.repeat(self._embedded_column_mask, [part.width for part in self.inputs])
+        inner = np.repeat(self.embedded_column_mask, [part.width for part in self.inputs])
         return np.flatnonzero(inner), np.flatnonzero(~inner)
 
     @cached_property
-    def _linear_weight_offsets(self) -> Array:
-        """The row at which each unbinned numeric column's weights start in their shared projection matrix."""
-        widths = [part.width for part, inner in zip(self.inputs, self._embedded_column_mask, strict=True) if not inner]
+    def linear_weight_offsets(self) -> Array:
+        """The row at which each unbinned numeric column's weights start in their shared projection matrix.
+
+        :meta private:
+        """
+        widths = [part.width for part, inner in zip(self.inputs, self.embedded_column_mask, strict=True) if not inner]
         return np.cumsum([0, *widths], dtype=np.intp)[:-1]
 
 

@@ -110,7 +110,7 @@ class Joint(Loss):
 
     def _find_invalid_targets(self, y: Array) -> Array:
         is_invalid = np.zeros(len(y), bool)
-        slices = self._build_target_slices()
+        slices = self.build_target_slices()
         if y.shape[1] != slices[-1].stop:  # `check_shapes` explains this
             return is_invalid
         for loss, shape, columns in zip(self.losses, self.shapes, slices, strict=True):
@@ -129,7 +129,7 @@ class Joint(Loss):
                 f"Joint needs one row of targets for each row; got {len(y)} targets for {len(z)} outputs."
             )
         total, dz = 0.0, np.empty_like(z)
-        terms = zip(self._iter_loss_terms(), self.build_output_slices(), self._build_target_slices(), strict=True)
+        terms = zip(self.iter_loss_terms(), self.build_output_slices(), self.build_target_slices(), strict=True)
         for (loss, shape, weight), columns, target_columns in terms:
             target = y[:, target_columns]
             if loss.target == "classes":
@@ -145,12 +145,12 @@ class Joint(Loss):
         return total, float(resolve_sample_weights(w, len(z)).sum()), dz
 
     def to_predictions(self, z: Array) -> Array:
-        parts = zip(self._iter_loss_terms(), self.build_output_slices(), strict=True)
+        parts = zip(self.iter_loss_terms(), self.build_output_slices(), strict=True)
         linked = [loss.to_predictions(z[:, columns].reshape(len(z), *shape)) for (loss, shape, _), columns in parts]
         return np.concatenate([p.reshape(len(z), math.prod(p.shape[1:])) for p in linked], axis=1)
 
     def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        size, width = self.build_output_slices()[-1].stop, self._build_target_slices()[-1].stop
+        size, width = self.build_output_slices()[-1].stop, self.build_target_slices()[-1].stop
         if tuple(out_shape) != (size,):
             raise InvalidValueError(
                 f"Joint needs outputs of shape ({size},) to hold the flattened outputs of its losses, with shapes "
@@ -161,13 +161,21 @@ class Joint(Loss):
                 f"Joint needs targets of shape ({width},), concatenated for all losses; got {tuple(target_shape)}."
             )
 
-    def _iter_loss_terms(self) -> Iterator[tuple[Loss, Shape, float]]:
+    def iter_loss_terms(self) -> Iterator[tuple[Loss, Shape, float]]:
+        """Yield each loss with the shape of its output and its weight.
+
+        :meta private:
+        """
         return zip(self.losses, self.shapes, self.weights or (1.0,) * len(self.losses), strict=True)
 
     def build_output_slices(self) -> list[slice]:
         return _build_consecutive_slices([math.prod(shape) for shape in self.shapes])
 
-    def _build_target_slices(self) -> list[slice]:
+    def build_target_slices(self) -> list[slice]:
+        """Return the columns of the targets that belong to each loss.
+
+        :meta private:
+        """
         compared = (loss.target == "values" and loss.comparable for loss in self.losses)
         widths = [math.prod(s) if per_element else 1 for s, per_element in zip(self.shapes, compared, strict=True)]
         return _build_consecutive_slices(widths)

@@ -63,7 +63,7 @@ class Standardized(Loss):
             )
         object.__setattr__(self, "mean", mean)
         object.__setattr__(self, "std", std)
-        object.__setattr__(self, "unit", float(self._factors_to_original_units.mean()))
+        object.__setattr__(self, "unit", float(self.factors_to_original_units.mean()))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
@@ -72,7 +72,7 @@ class Standardized(Loss):
         mean, std = self._reshape_mean_and_std(z.shape[1:])
         errors = std * z + (mean - y.reshape(z.shape))  # in float64, to avoid cancellation for large targets
         loss, d = self._compute_residual_losses(errors)
-        units = self._factors_to_original_units.reshape(z.shape[1:])
+        units = self.factors_to_original_units.reshape(z.shape[1:])
         return apply_sample_weights(loss / units, (d * (std / units)).astype(z.dtype), w)
 
     def to_predictions(self, z: Array) -> Array:
@@ -91,10 +91,12 @@ class Standardized(Loss):
             raise InvalidValueError(f"The network does not suit the loss inside Standardized: {e}") from e
 
     @cached_property
-    def _factors_to_original_units(self) -> Array:
+    def factors_to_original_units(self) -> Array:
         """Per-target factors that convert the loss from standardized units to the original units.
 
         Each factor is the loss at an error of one standard deviation, divided by the loss at an error of 1.
+
+        :meta private:
         """
         deviation, one = self._compute_residual_losses(np.array([self.std, np.ones(len(self.std))]))[0]
         return np.where((deviation > 0) & (one > 0), deviation / np.where(one > 0, one, 1.0), 1.0)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.typing import Array
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
@@ -23,6 +22,7 @@ from sparkdl.nn.onnx.emit_math import FORMULA_EMITTERS
 from sparkdl.nn.onnx.emit_sequence import SEQUENCE_EMITTERS, emit_attention, emit_masking, emit_step_mask
 from sparkdl.nn.onnx.emit_tabular import TABLE_EMITTERS, emit_tabular_input
 from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
+from sparkdl.nn.param_tree import ParamTree
 
 if TYPE_CHECKING:
     from onnx import ModelProto

@@ -12,7 +12,6 @@ import numpy as np
 from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.nn._autodiff.layers import Order, apply_layer, reorder_axes, restore_axes
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_unwritten_array
 from sparkdl.nn.layer import Layer
@@ -20,6 +19,7 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
 from sparkdl.nn.layers.conv3d import Conv3D
 from sparkdl.nn.operators import registry
+from sparkdl.nn.param_tree import ParamTree
 from sparkdl.ops.attention import attention, attention_grad, softmax_grad_in_place, softmax_in_place
 from sparkdl.ops.filter_layout import copy_filters
 from sparkdl.ops.int8 import apply_linear

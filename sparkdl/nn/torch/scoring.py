@@ -11,10 +11,11 @@ import torch
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
+from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.param_tree import ParamTree
 from sparkdl.nn.torch.assembly import reject_lost_behavior
 from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class, reject_torchscript

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
+from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.losses.basic import Loss
@@ -21,6 +21,7 @@ from sparkdl.nn.operators.guards import ROWS, measure_sizes, select_branch
 from sparkdl.nn.operators.packing import count_list_bytes, join_outputs, split_inputs, split_outputs
 from sparkdl.nn.operators.program import REFERENCE, Step
 from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.param_tree import ParamTree
 from sparkdl.nn.torch.assembly import Imported
 from sparkdl.nn.torch.comparing import measure_error
 

@@ -22,7 +22,6 @@ from sparkdl._base.typing import Array
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.losses.graph import GraphLoss
@@ -30,6 +29,7 @@ from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.operators.packing import count_list_bytes, split_inputs, split_outputs
 from sparkdl.nn.operators.program import DOUBLE, Argument, Interpreter
 from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.param_tree import ParamTree
 from sparkdl.nn.torch.assembly import Imported, reject_lost_behavior
 from sparkdl.nn.torch.calling import find_leaves, list_tensors
 from sparkdl.nn.torch.capture import locate_class, locate_error

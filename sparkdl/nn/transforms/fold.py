@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.nn._autodiff.passes import iter_parameters
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential, assign_layer_names
@@ -27,6 +26,7 @@ from sparkdl.nn.layers.shape import Reshape
 from sparkdl.nn.layers.text_readers import TextReader
 from sparkdl.nn.layers.transformer_options import LORA_SCALE
 from sparkdl.nn.model import Model
+from sparkdl.nn.param_tree import iter_parameters
 from sparkdl.nn.transforms.transfer import pack_parameters, unfreeze
 from sparkdl.ops.int8 import Int8Matrix
 

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph, flatten_samples, merge_node_inputs
 from sparkdl.nn.containers.operator_graph import OperatorGraph, is_random
@@ -24,6 +23,7 @@ from sparkdl.nn.layers.encoders import ImageEncoder
 from sparkdl.nn.operators.products import BoundLayer, fuse_products
 from sparkdl.nn.operators.program import REFERENCE, Interpreter, Step, iter_references, remove_unused_steps
 from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.param_tree import ParamTree
 
 FLOAT32 = np.dtype(np.float32)
 

@@ -32,7 +32,6 @@ from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.train.metrics._matching import MatchAccuracy
-from sparkdl.train.metrics._per_label import bind_to_labels
 from sparkdl.train.metrics._perplexity import Perplexity
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
@@ -53,6 +52,7 @@ from sparkdl.train.metrics.classification import (
 from sparkdl.train.metrics.entities import EntityF1
 from sparkdl.train.metrics.function import FunctionMetric
 from sparkdl.train.metrics.histogram import ScoreHistogram
+from sparkdl.train.metrics.per_label import bind_to_labels
 from sparkdl.train.metrics.regression import (
     R2,
     Coverage,
@@ -263,7 +263,7 @@ class MetricSet:
     @property
     def names(self) -> tuple[str, ...]:
         """The names of the reported values: "loss", then the name of each metric."""
-        return ("loss", *(name for name, _, _ in self._reported_metrics))
+        return ("loss", *(name for name, _, _ in self.reported_metrics))
 
     @property
     def accumulator_size(self) -> int:
@@ -339,7 +339,7 @@ class MetricSet:
             z, y, weights = z[kept], y[kept], weights[kept]
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
-        pred = row_loss.to_predictions(z.astype(np.float64) if self._needs_float64 else z)
+        pred = row_loss.to_predictions(z.astype(np.float64) if self.needs_float64 else z)
         self._update_metrics(acc, z, pred, y, weights)
 
     def update_from_predictions(self, acc: Array, pred: Array, y: Array, w: Array) -> None:
@@ -366,7 +366,7 @@ class MetricSet:
 
     def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:
         seen = None if self.unseen is None else y.reshape(len(y)) < self.unseen.first
-        for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
+        for (_, _, column), (metric, sums) in zip(self.reported_metrics, self._split_sums_by_metric(acc), strict=True):
             p, true = self._apply_threshold(metric, pred, y)
             if seen is None or seen.all():
                 self._update_metric(metric, sums, column, z, p, true, weights)
@@ -396,9 +396,9 @@ class MetricSet:
         if column is not None:
             y_pred = y_pred[:, [column]]
             y_true = y_true if self._quantile_levels else y_true[:, column]
-        if column is None and isinstance(metric, PerClassMetric) and self._averages_tags(metric):
+        if column is None and isinstance(metric, PerClassMetric) and self.averages_tags(metric):
             metric.add_tags(sums, pred, y.reshape(pred.shape), weights)
-        elif self._is_multilabel(metric):
+        elif self.is_multilabel(metric):
             labels = y_true.reshape(-1) if isinstance(metric, LogLoss) else (y_true.reshape(-1) > 0.5).astype(np.int64)
             label_weights = np.repeat(weights, math.prod(y_pred.shape[1:]))
             metric.update(sums, y_pred.reshape(-1, 1), y_pred.reshape(-1, 1), labels, label_weights)
@@ -420,8 +420,11 @@ class MetricSet:
         return mean if (np.abs(mean) > MAX_UNCENTERED_MEAN * std).any() else None
 
     @cached_property
-    def _needs_float64(self) -> bool:
-        """Whether a metric takes log(1 - p) of a sigmoid output, which float32 rounds to log(0)."""
+    def needs_float64(self) -> bool:
+        """Whether a metric takes log(1 - p) of a sigmoid output, which float32 rounds to log(0).
+
+        :meta private:
+        """
         return bool(list_heads(self.loss)) or any(
             isinstance(metric, LogLoss | AUC) and self._get_prediction_shape(metric) == (1,) for metric in self.metrics
         )
@@ -473,7 +476,7 @@ class MetricSet:
     @cached_property
     def _accumulator_end_offsets(self) -> list[int]:
         """The positions at which the loss's section and each metric's section end in the vector of running sums."""
-        sizes = (self._count_sums(metric, column) for _, metric, column in self._reported_metrics)
+        sizes = (self._count_sums(metric, column) for _, metric, column in self.reported_metrics)
         return list(itertools.accumulate(sizes, initial=3))
 
     def _count_sums(self, metric: Metric, column: int | None) -> int:
@@ -484,8 +487,11 @@ class MetricSet:
         return metric.accumulator_size(shape)
 
     @cached_property
-    def _reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
-        """A tuple (name, metric, output index) for each reported value. An index of None means all outputs."""
+    def reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
+        """A tuple (name, metric, output index) for each reported value. An index of None means all outputs.
+
+        :meta private:
+        """
         if heads := list_heads(self.loss):
             return [(name, bound, None) for metric in self.metrics for name, bound in bind_to_labels(metric, heads)]
         entries = list[tuple[str, Metric, int | None]]()
@@ -506,7 +512,7 @@ class MetricSet:
     def _configure_metric_from_loss(self, metric: Metric, column: int | None) -> Metric:
         """Fill in the metric's quantile levels or Tweedie power from the training loss, or resolve its `average`."""
         if isinstance(metric, PerClassMetric):
-            if column is not None and self._averages_tags(metric):  # one tag's own score
+            if column is not None and self.averages_tags(metric):  # one tag's own score
                 return replace(metric, average="binary")
             return resolve_average(metric, self._get_prediction_shape(metric)[-1])
         if isinstance(metric, Pinball) and self._quantile_levels:
@@ -515,24 +521,30 @@ class MetricSet:
             return Deviance(loss.power)
         return metric
 
-    def _is_multilabel(self, metric: Metric) -> bool:
-        """Return whether the metric treats each output as a separate binary label."""
+    def is_multilabel(self, metric: Metric) -> bool:
+        """Return whether the metric treats each output as a separate binary label.
+
+        :meta private:
+        """
         return metric.target == "classes" and self.loss.target == "values" and not isinstance(metric, RecallAtK)
 
-    def _averages_tags(self, metric: Metric) -> bool:
-        """Return whether the metric is a macro or micro average over several independent tags."""
+    def averages_tags(self, metric: Metric) -> bool:
+        """Return whether the metric is a macro or micro average over several independent tags.
+
+        :meta private:
+        """
         is_average = isinstance(metric, F1 | Precision | Recall) and metric.average in ("macro", "micro")
         shape = self.loss.infer_prediction_shape(self.out_shape)
-        return is_average and self._is_multilabel(metric) and len(shape) == 1 and shape[0] > 1
+        return is_average and self.is_multilabel(metric) and len(shape) == 1 and shape[0] > 1
 
     def _get_prediction_shape(self, metric: Metric) -> Shape:
-        is_pooled = self._is_multilabel(metric) and not self._averages_tags(metric)
+        is_pooled = self.is_multilabel(metric) and not self.averages_tags(metric)
         shape = (1,) if is_pooled else self.loss.infer_prediction_shape(self.out_shape)
         return shape[-1:] if isinstance(self.loss, PerPosition) else shape
 
     def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
         bounds = itertools.pairwise(self._accumulator_end_offsets)
-        for (_, metric, _), (start, stop) in zip(self._reported_metrics, bounds, strict=True):
+        for (_, metric, _), (start, stop) in zip(self.reported_metrics, bounds, strict=True):
             yield metric, acc[start:stop]
 
 

@@ -51,6 +51,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "simulate": {"core", "comm"},
     "samplers": set(),
     "train": {"nn", "ops", "optim", "data", "storage"},
+    "device": {"nn", "ops", "optim", "data", "train", "comm", "pretrained"},
     "spark": set(),
     "tasks": {"spark", "nn", "ops", "optim", "data", "train", "backends"},
     "backends": {"core", "spark", "comm", "data", "storage"},
@@ -109,7 +110,7 @@ LIBRARIES = {
     "python_calamine": {"data"},
     "onnx": {"nn"},
     "onnxruntime": {"api"},
-    "torch": {"nn"},
+    "torch": {"nn", "device"},
     "optuna": {"samplers"},
     "faiss": {"apps"},
     "starlette": {"serve"},
@@ -154,6 +155,7 @@ ENTRY_POINTS_OF_APPS = {
 }
 REGISTRIES = {
     "sparkdl/api/registries.py",
+    "sparkdl/device/applications.py",
     "sparkdl/nn/codec.py",
     "sparkdl/storage/upgrade.py",
     "sparkdl/tasks/registry.py",
@@ -163,6 +165,17 @@ REGISTRIES = {
 }
 # The applications that another one builds on.
 APPS_MAY_IMPORT = {"text": {"tabular"}}
+
+# The modules of `device` that other packages import, only in functions or for type checkers.
+ENTRY_POINTS_OF_DEVICE = {
+    "sparkdl/nn/model.py": {"host_calls"},
+    "sparkdl/strategies/_local_steps.py": {"steps"},
+    "sparkdl/strategies/averaging/_peers.py": {"steps"},
+    "sparkdl/train/resident.py": {"optimizers", "steps"},
+}
+# The parts of applications that need PyTorch. Only the registry in `device` imports them.
+DEVICE_MODULES_OF_APPS = {f"sparkdl/apps/{app}/device.py" for app in ("anomalies", "forecasting", "recommendation")}
+TORCH_USERS = {"sparkdl/_base/devices.py", *DEVICE_MODULES_OF_APPS}  # besides the packages in LIBRARIES
 
 # Functions that import the module that their first argument names.
 IMPORTERS = {"import_module", "__import__", "dispatch_to"}
@@ -247,6 +260,10 @@ def violations(path: Path, name: str) -> Iterator[str]:
                 allowed = {app, *APPS_MAY_IMPORT.get(app, ()), *ENTRY_POINTS_OF_APPS.get(name, ())}
                 if package_of(module.removeprefix("sparkdl.")) not in allowed:
                     yield place
+            elif other == "device" and own != "device":
+                is_entry_point = module.removeprefix("sparkdl.device.") in ENTRY_POINTS_OF_DEVICE.get(name, ())
+                if not is_entry_point and name not in DEVICE_MODULES_OF_APPS:
+                    yield place
             elif other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
@@ -254,6 +271,8 @@ def violations(path: Path, name: str) -> Iterator[str]:
         elif top in {"pyspark", "py4j"}:
             if not name.startswith(SPARK) and (name, top) != ("sparkdl/storage/hadoop_files.py", "py4j"):
                 yield place
+        elif top == "torch" and name in TORCH_USERS:
+            continue
         elif top not in sys.stdlib_module_names and own not in LIBRARIES.get(top, set()):
             yield place
 
@@ -292,6 +311,11 @@ def test_imports_go_downward_only(name: str) -> None:
         ("sparkdl/defaults/x.py", "from sparkdl.fitting.defaults.networks import RULE", True),
         ("sparkdl/nn/x.py", "importlib.import_module('sparkdl.ops.conv')", False),
         ("sparkdl/nn/x.py", "importlib.import_module(f'sparkdl.cli.commands.{name}')", True),
+        ("sparkdl/train/resident.py", "def f():\n    from sparkdl.device.steps import ResidentSteps", False),
+        ("sparkdl/train/resident.py", "def f():\n    from sparkdl.device.passes import Pass", True),
+        ("sparkdl/train/loop.py", "def f():\n    from sparkdl.device.steps import ResidentSteps", True),
+        ("sparkdl/device/x.py", "from sparkdl.strategies import Strategy", True),
+        ("sparkdl/apps/forecasting/loss.py", "import torch", True),
         ("sparkdl/nn/x.py", "__import__('pandas')", True),
         ("sparkdl/ops/x.py", "@dispatch_to('sparkdl.optim.fast')\ndef f(): ...", True),
     ],
@@ -300,6 +324,47 @@ def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: st
     path = tmp_path / "module.py"
     path.write_text(statement)
     assert bool(list(violations(path, name))) is bad
+
+
+def find_eager_imports(node: ast.AST) -> Iterator[str]:
+    """Yield the full names that a module imports outside its functions and TYPE_CHECKING blocks."""
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        yield from (prefix + alias.name for alias in node.names)
+    elif not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.expr):
+        is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+        for child in node.orelse if is_for_types else ast.iter_child_nodes(node):
+            yield from find_eager_imports(child)
+
+
+def test_jobs_on_cpus_import_neither_the_device_package_nor_torch() -> None:
+    """`nn.torch`, the converter, has modules that need PyTorch, but it must not import `device` either."""
+    device = re.compile(r"sparkdl\.(apps\.\w+\.)?device\b")
+    found = [
+        (name, module)
+        for name in names(FILES)
+        if not name.startswith("sparkdl/device/") and name not in DEVICE_MODULES_OF_APPS
+        for module in find_eager_imports(tree(ROOT / name))
+        if device.match(module) or (module.split(".")[0] == "torch" and not name.startswith("sparkdl/nn/torch/"))
+    ]
+    assert not found
+
+
+def test_eager_imports_are_detected() -> None:
+    source = (
+        "try:\n    from a import b\nfinally:\n    import c\nif TYPE_CHECKING:\n    import d\ndef f():\n    import e"
+    )
+    assert list(find_eager_imports(ast.parse(source))) == ["a.b", "c"]
+
+
+def test_all_forward_passes_for_devices_are_registered() -> None:
+    folder = PACKAGE / "device"
+    defining = {module_name(path) for path in folder.glob("*/*.py") if "lowers(" in path.read_text(encoding="utf-8")}
+    assert defining == {module for module, _ in imports(folder / "forward_passes.py")}
+    registry = (folder / "applications.py").read_text(encoding="utf-8")
+    assert set(re.findall(r'"(sparkdl\.apps\..*?)"', registry)) == set(
+        map(module_name, PACKAGE.glob("apps/*/device.py"))
+    )
 
 
 def test_only_the_migration_knows_releases() -> None:
@@ -354,6 +419,8 @@ def dependencies() -> dict[str, set[str]]:
                 members = {f"{node.module}.{alias.name}" for alias in node.names}
                 found[name] |= members & modules.keys() or {node.module}
         found[name] &= modules.keys() - {name, "sparkdl"}
+    # Likewise, a model with a device hands its calls to its counterpart there, which reads the model.
+    found["sparkdl.nn.model"].remove("sparkdl.device.host_calls")
     return found
 
 
