@@ -22,16 +22,17 @@ from sparkdl.nn.param_tree import is_buffer, iter_parameters, map_parameters
 Tensors = Mapping[str, Any]  # a layer's parameters: name -> tensor, or name of a sublayer -> Tensors
 LossSums = tuple[Tensor, Tensor]  # the weighted sum of the losses, and the sum of the weights
 
-_FORWARD_PASSES: dict[type, Callable[..., Any]] = {}
+_FORWARD_PASSES: dict[type | str, Callable[..., Any]] = {}
 _TAKES_ROWS: set[Callable[..., Any]] = set()
 _ARITHMETIC = ("forward", "_compute_outputs", "backward", "__call__", "compute_losses_and_grads", "build_class_weights")
 
 
-def lowers[T: Callable[..., Any]](*kinds: type, takes_rows: bool = False) -> Callable[[T], T]:
+def lowers[T: Callable[..., Any]](*kinds: type | str, takes_rows: bool = False) -> Callable[[T], T]:
     """Register `function(layer, p, x, c)` for layers, or `function(loss, z, y, w, c)` for losses.
 
     x is a tensor, unless `takes_rows` also admits `HostRows`, and a tensor in float64 that may hold indices.
-    A built-in module that uses this decorator must be listed in `forward_passes`.
+    A class of `api`, which this package must not import, is given by its dotted name. A built-in module that uses this
+    decorator must be listed in `forward_passes`.
     """
 
     def register(function: T) -> T:
@@ -47,7 +48,7 @@ def lowers[T: Callable[..., Any]](*kinds: type, takes_rows: bool = False) -> Cal
 def find_lowering(kind: type) -> Callable[..., Any] | None:
     """Return the forward pass of a type, or that of a base class whose arithmetic the type inherits."""
     for base in kind.__mro__:
-        if function := look_up_type(_FORWARD_PASSES, base):
+        if function := look_up_type(_FORWARD_PASSES, base) or _FORWARD_PASSES.get(f"{base.__module__}.{base.__name__}"):
             return function
         own = {name for name, value in vars(base).items() if callable(value)}
         is_foreign = not base.__module__.startswith("sparkdl.")

@@ -37,10 +37,10 @@ def separate_rates(optimizer: Optimizer) -> tuple[Optimizer, list[float]]:
 
 
 class _Group(NamedTuple):
-    """Parameters with the same options. `index` selects their learning rate, and `factor` multiplies it."""
+    """Parameters with the same options. `position` selects their learning rate, and `factor` multiplies it."""
 
     rule: Any
-    index: int
+    position: int
     factor: float
     is_exempt: bool
 
@@ -69,8 +69,8 @@ class DeviceOptimizer:
         t = state["t"].add_(accepted)[0]
         if self._muon is not None:
             self._muon.step(params, grad, state, rates[0], accepted)
-        for (rule, index, factor, is_exempt), members in self._groups.items():
-            lr = rates[index] * factor
+        for (rule, position, factor, is_exempt), members in self._groups.items():
+            lr = rates[position] * factor
             decay = 0.0 if is_exempt else rule.weight_decay
             vectors = [params, *(state[name] for name in rule.state_vector_names)]
             if type(rule) in (Adam, AdamW):

@@ -9,14 +9,14 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from sparkdl.nn.layout import ParameterSegment
+from sparkdl._base.typing import Segment
 from sparkdl.optim.blocks import ParameterSpan
 
 
 class ParameterSet:
     """Some parameters of a layout, on the device of the tensor `like`."""
 
-    def __init__(self, segments: Sequence[ParameterSegment], like: Tensor) -> None:
+    def __init__(self, segments: Sequence[Segment], like: Tensor) -> None:
         self._like = like
         self._sizes = [segment.stop - segment.start for segment in segments]
         self._runs: list[ParameterSpan] = []  # adjacent parameters are one range

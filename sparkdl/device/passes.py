@@ -174,7 +174,7 @@ class Pass:
         self.checks.append((holds.all(), message))
 
     def to_indices(self, x: Tensor, size: int | Tensor) -> Tensor:
-        """Convert numbers to indices of `size` rows. Invalid ones are clamped, since they would end the CUDA context."""
+        """Convert numbers to indices of `size` rows. Invalid ones would end the CUDA context, so they are clamped."""
         indices = x.long().clamp(min=0).clamp(max=size - 1)
         rows = f"0..{size - 1}" if isinstance(size, int) else "the range of their table"
         self.require(indices == x, f"Indices must be integers in {rows}. Encode the values, or enlarge the table.")
@@ -198,7 +198,7 @@ def upload_arrays(values: tuple[Any, ...], device: torch.device) -> tuple[Any, .
 
 def upload(array: Array, device: torch.device) -> Tensor:
     """Copy an array to a device."""
-    return torch.from_numpy(np.require(array, requirements="CWE")).to(device, copy=True)
+    return torch.from_numpy(np.require(np.asarray(array), requirements=("C", "W"))).to(device, copy=True)
 
 
 def to_numpy(x: Tensor) -> Array:

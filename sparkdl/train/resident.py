@@ -68,7 +68,8 @@ class _LoneSteps(StepRunner):
         self._loop = loop
         self._worker = worker
         self._resident = resident
-        self._every_steps = 1 if loop.observes_each_step else loop.checkpoints and loop.checkpoints.every_steps
+        checkpoint_steps = loop.checkpoints.every_steps if loop.checkpoints else None
+        self._every_steps = 1 if loop.observes_each_step else checkpoint_steps
 
     def step(self, epoch: int, index: int) -> StepResult:
         started = time.perf_counter()
