@@ -1,8 +1,8 @@
-"""Token-by-token decoding of an `EncoderDecoder`, with key-value caches for self-attention and cross-attention."""
+"""Token-by-token decoding of an `EncoderDecoder` in NumPy, with caches for self-attention and cross-attention."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -12,11 +12,14 @@ import numpy as np
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.precision import uses_bfloat16
-from sparkdl.nn._autodiff.passes import iter_parameters
-from sparkdl.nn.generation import CACHE_GROWTH, CACHE_VALUES, MAX_ROWS
 from sparkdl.nn.layer import Ctx, Params
 from sparkdl.nn.layers.encoder_decoder import CrossAttentionPass, EncoderDecoder
 from sparkdl.nn.layers.packed_attention import bucket_relative_distances
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.nn.param_tree import iter_parameters
+from sparkdl.nn.prompt_decoding import CACHE_GROWTH, CACHE_VALUES, MAX_ROWS
+from sparkdl.nn.search import Sequences
+from sparkdl.nn.selection import NUMPY, Selection
 from sparkdl.ops.cached_attention import attend_to_cache
 from sparkdl.ops.epilogue import PackedMatrix
 from sparkdl.ops.int8 import Int8Matrix, apply_linear
@@ -53,13 +56,12 @@ class Memory:
 
     def compute_logits(self, prompts: Array) -> Array:
         """Return the logits (N, V) of the token that follows each row's decoder prompt (N, P)."""
-        return Decoding(self, prompts, 1).compute_logits()
+        return MemoryDecoding(self, 1).compute_logits(prompts)
 
 
 def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1) -> Iterator[tuple[Array, Memory]]:
     """Run the encoder on its inputs `sources`, in batches that fit the cache. Yield each batch's rows and `Memory`."""
-    if net.lora_rank and not any(value.any() for path, value, _ in iter_parameters(p) if path[-1] == "lora_B"):
-        net = replace(net, lora_rank=0)  # the adapters are untrained
+    net = drop_untrained_adapters(net, p)
     p = _prepare_products(net, p, packs=len(sources) >= MIN_PACKING_ROWS)
     # Each step reads all weights, so a larger model needs more rows to be efficient.
     capacity = max(CACHE_VALUES, sum(inputs * outputs for inputs, outputs in net.dense_weight_shapes.values()))
@@ -70,6 +72,13 @@ def iter_memories(net: EncoderDecoder, p: Params, sources: Array, beams: int = 1
     for batch in np.unique(batch_of):
         rows = order[batch_of == batch]
         yield rows, _encode(net, p, sources[rows])
+
+
+def drop_untrained_adapters[T: PackedTransformer](net: T, p: Params) -> T:
+    """Return the model without LoRA if its adapters change nothing."""
+    if net.lora_rank and not any(value.any() for path, value, _ in iter_parameters(p) if path[-1] == "lora_B"):
+        return replace(net, lora_rank=0)
+    return net
 
 
 def _prepare_products(net: EncoderDecoder, p: Params, packs: bool) -> Params:
@@ -104,45 +113,46 @@ def _encode(net: EncoderDecoder, p: Params, sources: Array) -> Memory:
     return Memory(net, p, caches, np.cumsum(counts) - counts, counts, np.zeros(counts.sum(), run.memory.dtype))
 
 
-class Decoding:
-    """The unfinished sequences of a batch during generation. Each input row has `beams` adjacent sequences.
+class MemoryDecoding:
+    """The `Decoding` of all rows of a `Memory` at once. Their prompts have the same length.
 
     Attributes:
-        rows: The unfinished rows, as indices into the `Memory` that was passed to the constructor.
-        tokens: The token IDs (R, t) of the R sequences, which begin with their prompt.
+        memory: That of the unfinished rows.
         slots: The index (R, t) in `caches` of each processed token. Sequences share the slots of a common prefix.
     """
 
-    def __init__(self, memory: Memory, prompts: Array, beams: int) -> None:
+    steps = 1
+
+    def __init__(self, memory: Memory, beams: int) -> None:
         net = memory.net
         self.memory = memory
         self.beams = beams
-        self.rows = np.arange(len(prompts))
-        self.tokens = np.repeat(prompts, beams, axis=0).astype(np.intp)
-        self.slots = self.tokens[:, :0]
+        self.waiting = np.arange(len(memory.counts))
+        self.slots = np.empty((len(self.waiting) * beams, 0), np.intp)
         self.used = 0  # slots
-        shape = 2, len(self.tokens) * CACHE_GROWTH, net.heads, net.head_size
+        shape = 2, len(self.slots) * CACHE_GROWTH, net.heads, net.head_size
         self.caches = [np.empty(shape, each.dtype) for each in memory.caches]
 
-    def compute_logits(self) -> Array:
-        """Run the decoder on the tokens that are not yet cached, and return the next-token logits (R, V)."""
+    def admit(self) -> Array:
+        rows, self.waiting = self.waiting, self.waiting[:0]
+        return rows
+
+    def run(self, selection: Selection, s: Sequences) -> Sequence[Array]:
+        return selection.choose(NUMPY, self.compute_logits(s.tokens[:, : s.lengths[0]]), s)
+
+    def keep(self, parents: Array) -> Array:
+        self.memory = self.memory.select(parents[:: self.beams] // self.beams)
+        self.slots = self.slots[parents]
+        return np.arange(len(parents))
+
+    def compute_logits(self, tokens: Array) -> Array:
+        """Run the decoder on those of the tokens (R, t) that are not yet cached, and return the next logits (R, V)."""
         net, p = self.memory.net, self.memory.p
-        for position in range(self.slots.shape[1], self.tokens.shape[1]):
+        for position in range(self.slots.shape[1], tokens.shape[1]):
             self._allocate_slots()
-            h = p["tokens"]["E"][self.tokens[:, position] + 1] + net.embed_positions(p, position)
+            h = p["tokens"]["E"][tokens[:, position] + 1] + net.embed_positions(p, position)
             y = _Step(self, position).run_blocks(p, h)
         return apply_linear(y * net.logit_scale, p["logits"]["W"])
-
-    def extend(self, parents: Array, tokens: Array) -> None:
-        """Append `tokens` to the sequences with the indices `parents`, and drop all other sequences.
-
-        Each input row must keep either `beams` sequences or none.
-        """
-        kept = parents[:: self.beams] // self.beams
-        self.memory = self.memory.select(kept)
-        self.rows = self.rows[kept]
-        self.tokens = np.column_stack([self.tokens[parents], tokens])
-        self.slots = self.slots[parents]
 
     def _allocate_slots(self) -> None:
         self.slots = np.column_stack([self.slots, self.used + np.arange(len(self.slots))])
@@ -156,8 +166,8 @@ class Decoding:
 class _Step(CrossAttentionPass):
     """One decoder step: processes the token at `position` of each sequence, and caches its keys and values."""
 
-    def __init__(self, state: Decoding, position: int) -> None:
-        super().__init__(state.memory.net, np.ones(len(state.tokens), np.intp), Ctx(keep=False))
+    def __init__(self, state: MemoryDecoding, position: int) -> None:
+        super().__init__(state.memory.net, np.ones(len(state.slots), np.intp), Ctx(keep=False))
         self.positions += position
         self.state = state
         self.own_caches = iter(state.caches)

@@ -1,23 +1,104 @@
-"""Greedy search, sampling and beam search for an `EncoderDecoder`, by the rules of transformers' `generate`."""
+"""The settings of a search for answers, and the rules of transformers' `generate` for the scores of the next token.
+
+The rules run on NumPy arrays, and on tensors inside a CUDA graph. They therefore use only `Arithmetic` and the methods
+that both types have, never branch on an array's values, and assign only arrays through an index array.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from functools import cached_property
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
-from numpy.lib.stride_tricks import sliding_window_view
 
 from sparkdl._base.typing import Array
-from sparkdl.nn.cached_decoding import Decoding, Memory, iter_memories
-from sparkdl.nn.generation import TOP_K, choose_token, find_likeliest
-from sparkdl.nn.layer import Params
+from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
-from sparkdl.ops.softmax import log_softmax, softmax
 
-# Changes the scores (R, V) in place, given the tokens (R, t) and the rows (R,).
-Rule = Callable[[Array, Array, Array], None]
+TOP_K = 50
+
+
+class Arithmetic(Protocol):
+    """The operations in which NumPy and PyTorch differ. `xp` is the module, for the functions that both have."""
+
+    xp: Any
+
+    def constant(self, values: Array) -> Any:
+        """Convert an array that is the same in every step."""
+
+    def fill_rows(self, scores: Any, chosen: Any) -> None:
+        """Set the rows of scores (R, V) for which `chosen` (R,) is true to -inf, in place."""
+
+    def forbid(self, scores: Any, tokens: Any, chosen: Any) -> None:
+        """Set the scores of the `chosen` tokens to -inf, in place. Both broadcast to (R, K), and tokens may repeat."""
+
+    def log_softmax(self, scores: Any) -> Any:
+        """Convert scores (R, V) to log-probabilities."""
+
+    def logsumexp(self, scores: Any) -> Any:
+        """Return the logarithm (R,) of each row's sum of exponentials."""
+
+    def sort(self, values: Any) -> Any:
+        """Sort each row in ascending order."""
+
+    def find_largest(self, scores: Any, count: int) -> tuple[Any, Any]:
+        """Return the `count` largest scores of each row in descending order, and their columns."""
+
+    def pop_largest(self, scores: Any, count: int) -> tuple[Any, Any]:
+        """Do as `find_largest` does, for a small count. `scores` may be overwritten."""
+
+
+class Sequences(NamedTuple):
+    """The R sequences that are being generated. Each row of a request has `num_beams` adjacent ones.
+
+    Attributes:
+        rows: The row (R,) of each sequence.
+        tokens: The token IDs (R, L) of the prompt and the answer, padded with -1.
+        lengths: The number (R,) of those tokens.
+        steps: The number (R,) of generated tokens.
+        limits: The most tokens (R,) to generate.
+        totals: The sum (R,) of the generated tokens' log-probabilities.
+        is_open: Whether a sequence (R,) continues. One that has ended keeps its place until the host reads it.
+        sources: The token IDs (R, S) that the encoder has read, padded with -1, if a rule needs them.
+        noise: The Gumbel noise (R, steps, top_k) of the next steps, if it is drawn ahead.
+    """
+
+    rows: Any
+    tokens: Any
+    lengths: Any
+    steps: Any
+    limits: Any
+    totals: Any
+    is_open: Any
+    sources: Any = None
+    noise: Any = None
+
+    def get_last_tokens(self, ops: Arithmetic, age: int = 0) -> Any:
+        """Return the token (R,) that is `age` places before each sequence's last one, or else its first token."""
+        return self.tokens[arange_like(ops, self.rows), (self.lengths - 1 - age).clip(0)]
+
+    def take(self, indices: Array) -> Sequences:
+        """Copy some of the sequences."""
+        return Sequences(*(None if values is None else values[indices] for values in self))
+
+    def resize(self, width: int) -> Sequences:
+        """Copy the tokens into an array of this width."""
+        tokens = np.full((len(self.rows), width), -1, np.int64)
+        tokens[:, : self.tokens.shape[1]] = self.tokens[:, :width]
+        return self._replace(tokens=tokens)
+
+    def join(self, other: Sequences) -> Sequences:
+        """Append other sequences."""
+        width = max(self.tokens.shape[1], other.tokens.shape[1])
+        pairs = zip(self.resize(width), other.resize(width), strict=True)
+        return Sequences(*(None if pair[0] is None else np.concatenate(pair) for pair in pairs))
+
+
+# Changes the scores (R, V) in place. It must be hashable, because each distinct rule has its own CUDA graphs.
+Rule = Callable[[Arithmetic, Any, Sequences], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,13 +137,12 @@ class Search:
         is_forced = self.forced_eos_token_id is not None and len(tokens) == self.max_new_tokens
         return is_forced or not tokens or tokens[-1] not in self.stops
 
-    def count_candidates(self, logits: Array) -> int:
-        """Return the number of likeliest tokens from which a sample is drawn, for the logits (V,)."""
-        count = self.top_k or len(logits)
+    def count_candidates(self, ops: Arithmetic, largest: Any) -> Any:
+        """Return from how many (R,) of the `top_k` largest scores (R, K), in descending order, a sample is drawn."""
         if self.top_p >= 1:
-            return count
-        shares = softmax(np.sort(logits)[::-1][:count] / self.temperature)
-        return 1 + int(np.searchsorted(shares.cumsum()[:-1], self.top_p))
+            return ops.xp.full((len(largest),), largest.shape[1], device=largest.device)
+        shares = ops.xp.exp(ops.log_softmax(largest / self.temperature))
+        return 1 + (shares.cumsum(1)[:, :-1] < self.top_p).sum(1)
 
 
 class Answer(NamedTuple):
@@ -72,176 +152,107 @@ class Answer(NamedTuple):
     log_prob: float
 
 
-def search_texts(
-    net: EncoderDecoder, p: Params, x: Array, search: Search, rngs: Sequence[np.random.Generator] = ()
-) -> list[list[int]]:
-    """Generate the answer's token IDs for the prompt in each sample of x. Sampling needs one of `rngs` per sample."""
-    answers: list[list[int]] = [[] for _ in x]
-    sources = net.split_samples(x)[0].astype(np.intp)
-    for rows, memory in iter_memories(net, p, sources, search.num_beams):
-        own = [rngs[row] for row in rows] if rngs else ()
-        found = search_answers(memory, np.full((len(rows), 1), net.start_token), search, None, own, sources[rows] - 1)
-        for row, answer in zip(rows, found, strict=True):
-            answers[row] = answer.tokens
-        del memory  # before the next one is computed
-    return answers
+@dataclass(frozen=True)
+class Request:
+    """The rows to answer.
 
-
-def search_answers(
-    memory: Memory,
-    prompts: Array,
-    search: Search,
-    rule: Rule | None = None,
-    rngs: Sequence[np.random.Generator] = (),
-    sources: Array | None = None,
-) -> list[Answer]:
-    """Generate each row's answer after its decoder prompt (N, P). Sampling needs a generator for each row.
-
-    `sources` (N, S) are the token IDs that the encoder has read, if any, padded with -1.
+    Attributes:
+        net: The model.
+        search: The settings.
+        prompts: The token IDs with which each row's decoder starts.
+        seeds: The seed of each row's sampling.
+        rule: A rule that applies after those of `search`.
+        sources: The token IDs (N, S) that the encoder has read, if any, padded with -1.
     """
-    search = search.limit_to_positions(memory.net, prompts.shape[1])
-    state = Decoding(memory, prompts, search.num_beams)
-    selection = (_Beams if search.num_beams > 1 else _SinglePaths)(search, len(prompts), rngs)
-    for step in range(search.max_new_tokens):
-        scores = state.compute_logits()
-        scores = log_softmax(scores) if search.num_beams > 1 else scores
-        rows = np.repeat(state.rows, search.num_beams)
-        if search.encoder_no_repeat_ngram_size and sources is not None:
-            _forbid_ngrams(scores, state.tokens, sources[rows], search.encoder_no_repeat_ngram_size)
-        _apply_rules(search, scores, state.tokens, step)
-        if rule is not None:
-            rule(scores, state.tokens, rows)
-        state.extend(*selection.select(scores, state.rows, state.tokens[:, prompts.shape[1] :]))
-        if not len(state.rows):
-            break
-    return selection.answers
+
+    net: TextDecoder
+    search: Search
+    prompts: Sequence[Sequence[int]] | Array
+    seeds: Sequence[Any] = ()
+    rule: Rule | None = None
+    sources: Array | None = None
+
+    @cached_property
+    def lengths(self) -> Array:
+        """The token count (N,) of each prompt."""
+        return np.array(list(map(len, self.prompts)), np.int64)
+
+    @cached_property
+    def limits(self) -> Array:
+        """The most tokens (N,) of each answer, which ends at the network's last position."""
+        net = self.net
+        end = net.positions - net.first_position if isinstance(net, EncoderDecoder) else net.positions + 1
+        return np.asarray((end - self.lengths).clip(1, self.search.max_new_tokens))
+
+    @cached_property
+    def top_k(self) -> int:
+        """The most tokens from which a sample is drawn."""
+        return min(self.search.top_k or self.net.vocabulary, self.net.vocabulary)
+
+    def pad_prompts(self, rows: Array) -> Array:
+        """Return the token IDs (len(rows), longest) of some prompts, padded with -1."""
+        tokens = np.full((len(rows), self.lengths[rows].max()), -1, np.int64)
+        for own, row in zip(tokens, rows, strict=True):
+            own[: self.lengths[row]] = self.prompts[row]
+        return tokens
+
+    def apply_rules(self, ops: Arithmetic, scores: Any, s: Sequences) -> None:
+        """Penalize, forbid and force tokens in the scores (R, V), in place."""
+        search, xp = self.search, ops.xp
+
+        def locate(ids: int | Sequence[int]) -> Any:  # checked here, since a bad index would end the CUDA context
+            return ops.constant(np.arange(scores.shape[1])[np.array(ids, np.intp, ndmin=1)])
+
+        if s.sources is not None:
+            _forbid_ngrams(ops, scores, s, s.sources, search.encoder_no_repeat_ngram_size)
+        if (penalty := search.repetition_penalty) != 1:
+            seen = arange_like(ops, scores)[:, None], xp.where(s.tokens < 0, s.tokens[:, :1], s.tokens)
+            values = scores[seen]
+            scores[seen] = xp.where(values < 0, values * penalty, values / penalty)
+        _forbid_ngrams(ops, scores, s, s.tokens, search.no_repeat_ngram_size)
+        if search.min_new_tokens > 0 and search.stops:
+            ops.forbid(scores, locate(search.stops), s.steps[:, None] < search.min_new_tokens)
+        if search.forced_bos_token_id is not None:
+            _force_tokens(ops, scores, locate(search.forced_bos_token_id), s.lengths == 1)
+        if search.forced_eos_token_id is not None:
+            _force_tokens(ops, scores, locate(search.forced_eos_token_id), s.steps == s.limits - 1)
+        if search.suppress_tokens:
+            ops.forbid(scores, locate(search.suppress_tokens), s.is_open[:, None])
+        if search.begin_suppress_tokens:
+            first = 0 if search.forced_bos_token_id is None else s.lengths == s.steps + 1
+            ops.forbid(scores, locate(search.begin_suppress_tokens), (s.steps == first)[:, None])
+        if self.rule is not None:
+            self.rule(ops, scores, s)
 
 
-def _apply_rules(search: Search, scores: Array, tokens: Array, step: int) -> None:
-    """Penalize, forbid and force tokens in the scores (R, V), in place. `step` counts the generated `tokens` (R, t)."""
-    if (penalty := search.repetition_penalty) != 1:
-        seen = np.take_along_axis(scores, tokens, axis=1)
-        np.put_along_axis(scores, tokens, np.where(seen < 0, seen * penalty, seen / penalty), axis=1)
-    _forbid_ngrams(scores, tokens, tokens, search.no_repeat_ngram_size)
-    if step < search.min_new_tokens:
-        scores[:, search.stops] = -np.inf
-    first = search.forced_bos_token_id if tokens.shape[1] == 1 else None
-    last = search.forced_eos_token_id if step == search.max_new_tokens - 1 else None
-    if (forced := first if last is None else last) is not None:
-        scores[...] = -np.inf
-        scores[:, forced] = 0
-    scores[:, list(search.suppress_tokens)] = -np.inf
-    if step == (search.forced_bos_token_id is not None and tokens.shape[1] == step + 1):
-        scores[:, list(search.begin_suppress_tokens)] = -np.inf
+def create_seeds(prompts: Sequence[Sequence[int]], seed: int, copies: Sequence[int] | None) -> list[tuple[int, ...]]:
+    """Return one seed per prompt, from `seed`, the prompt, and its number of earlier duplicates.
 
-
-def _forbid_ngrams(scores: Array, tokens: Array, texts: Array, size: int) -> None:
-    """Set `scores` to -inf, in place, for tokens that would complete an n-gram of length `size` that occurs in `texts`.
-
-    Each sequence of `tokens` (R, t) is compared with its own row of `texts` (R, S).
+    `copies` gives those numbers. If it is None, duplicates are counted within `prompts`.
     """
-    if 0 < size <= min(texts.shape[1], tokens.shape[1] + 1):
-        ngrams = sliding_window_view(texts, size, axis=1)
-        matches = (ngrams[:, :, :-1] == tokens[:, None, tokens.shape[1] + 1 - size :]).all(axis=2)
-        rows, starts = np.nonzero(matches & (ngrams[:, :, -1] >= 0))
-        scores[rows, ngrams[rows, starts, -1]] = -np.inf
+    counts = Counter[tuple[int, ...]]()
+    seeds = []
+    for index, prompt in enumerate(map(tuple, prompts)):
+        seeds.append((seed, counts[prompt] if copies is None else copies[index], *prompt))
+        counts[prompt] += 1
+    return seeds
 
 
-class _SinglePaths:
-    """Continues each row with its likeliest token, or with a sampled one."""
-
-    def __init__(self, search: Search, count: int, rngs: Sequence[np.random.Generator]) -> None:
-        self.search = search
-        self.rngs = rngs
-        self.totals = np.zeros(count)
-        self.answers = [Answer([], 0.0)] * count
-
-    def select(self, scores: Array, rows: Array, generated: Array) -> tuple[Array, Array]:
-        """Record the finished answers. Return the indices of the sequences to continue, and their next tokens."""
-        search = self.search
-        tokens = np.array(list(map(self._sample, scores, rows))) if search.temperature else scores.argmax(axis=1)
-        if search.scores:
-            self.totals[rows] += log_softmax(scores)[np.arange(len(rows)), tokens]
-        ends = np.isin(tokens, search.stops) | (generated.shape[1] + 1 == search.max_new_tokens)
-        for i in np.flatnonzero(ends):
-            self.answers[rows[i]] = Answer([*generated[i].tolist(), int(tokens[i])], float(self.totals[rows[i]]))
-        return np.flatnonzero(~ends), tokens[~ends]
-
-    def _sample(self, logits: Array, row: int) -> int:
-        return choose_token(logits, self.search.temperature, self.rngs[row], self.search.count_candidates(logits))
+def arange_like(ops: Arithmetic, values: Any, axis: int = 0) -> Any:
+    """Return the indices along an axis of `values`, on the same device."""
+    return ops.xp.arange(values.shape[axis], device=values.device)
 
 
-class _Beams:
-    """Continues the `num_beams` likeliest sequences of each row. Answers rank by log_prob / length^length_penalty."""
-
-    def __init__(self, search: Search, count: int, rngs: Sequence[np.random.Generator]) -> None:
-        self.search = search
-        self.rngs = rngs
-        self.candidates = 1 + max(1, len(search.stops))  # for each beam, so that one of them does not end
-        first = np.array([0, *[-np.inf] * (search.num_beams - 1)], np.float32)  # all beams start equal
-        self.totals = np.tile(first, count)
-        self.ranks: list[list[float]] = [[] for _ in range(count)]  # of each row's best finished answers, descending
-        self.answers = [Answer([], 0.0)] * count
-
-    def select(self, scores: Array, rows: Array, generated: Array) -> tuple[Array, Array]:
-        """Record the finished answers. Return the indices of the sequences to continue, and their next tokens."""
-        search, beams = self.search, self.search.num_beams
-        length = generated.shape[1] + 1
-        if search.temperature:
-            for row, own, totals in zip(rows, np.split(scores, len(rows)), self.totals.reshape(-1, beams), strict=True):
-                self._sample(own, totals, row)
-        scores += self.totals[:, None]
-        totals, choices = _pop_largest(scores.reshape(len(rows), -1), self.candidates * beams)
-        parents, tokens = np.divmod(choices, scores.shape[1])
-        parents += beams * np.arange(len(rows))[:, None]
-        ends = np.isin(tokens, search.stops) | (length == search.max_new_tokens)
-        for i, j in np.argwhere((ends & (totals > -np.inf))[:, :beams]):
-            self._record(rows[i], Answer([*generated[parents[i, j]].tolist(), int(tokens[i, j])], float(totals[i, j])))
-        totals[ends] = -np.inf
-        best = np.argsort(-totals, axis=1, kind="stable")[:, :beams]
-        active = np.flatnonzero([self._can_improve(*pair, length) for pair in zip(rows, totals.max(1), strict=True)])
-        kept = active[:, None], best[active]
-        self.totals = totals[kept].ravel()
-        return parents[kept].ravel(), tokens[kept].ravel()
-
-    def _sample(self, scores: Array, totals: Array, row: int) -> None:
-        """Draw a row's candidates without replacement, and forbid the others in its scores (beams, V), in place."""
-        likely = [find_likeliest(each, max(self.search.count_candidates(each), self.candidates)) for each in scores]
-        beams, tokens = np.repeat(np.arange(len(scores)), list(map(len, likely))), np.concatenate(likely)
-        values = scores[beams, tokens]
-        keys = totals[beams] + values + self.search.temperature * self.rngs[row].gumbel(size=len(values))
-        drawn = np.argsort(-keys)[: self.candidates * len(scores)]
-        scores[...] = -np.inf
-        scores[beams[drawn], tokens[drawn]] = values[drawn]
-
-    def _record(self, row: int, answer: Answer) -> None:
-        rank = answer.log_prob / len(answer.tokens) ** self.search.length_penalty
-        if not self.ranks[row] or rank > self.ranks[row][0]:
-            self.answers[row] = answer
-        self.ranks[row] = sorted([*self.ranks[row], rank], reverse=True)[: self.search.num_beams]
-
-    def _can_improve(self, row: int, total: float, length: int) -> bool:
-        """Return whether the beam search of `row` should continue.
-
-        `total` and `length` are the log-probability and the length of the row's best unfinished sequence.
-        """
-        search = self.search
-        if len(self.ranks[row]) < search.num_beams:
-            return total > -np.inf
-        if search.early_stopping == "never" and search.length_penalty > 0:
-            length = search.max_new_tokens
-        return search.early_stopping is not True and total / length**search.length_penalty > self.ranks[row][-1]
+def _force_tokens(ops: Arithmetic, scores: Any, tokens: Any, chosen: Any) -> None:
+    ops.fill_rows(scores, chosen)
+    scores[:, tokens] = ops.xp.where(chosen[:, None], 0.0, scores[:, tokens])
 
 
-def _pop_largest(scores: Array, count: int) -> tuple[Array, Array]:
-    """Return the `count` largest scores of each row in descending order, and their columns. `scores` is overwritten.
-
-    Repeated passes of `argmax` are much faster than one of `argpartition`.
-    """
-    values, columns = np.empty((len(scores), count), scores.dtype), np.empty((len(scores), count), np.intp)
-    for row, own in enumerate(scores):
-        for i in range(count):
-            columns[row, i] = column = own.argmax()
-            values[row, i] = own[column]
-            own[column] = -np.inf
-    return values, columns
+def _forbid_ngrams(ops: Arithmetic, scores: Any, s: Sequences, texts: Any, size: int) -> None:
+    """Forbid the tokens that would complete an n-gram of length `size` from the sequence's row of `texts` (R, S)."""
+    if 0 < size <= texts.shape[1]:
+        ends = texts[:, size - 1 :]
+        matches = (ends >= 0) & (s.lengths[:, None] >= size - 1)
+        for i in range(size - 1):
+            matches &= texts[:, i : i + ends.shape[1]] == s.get_last_tokens(ops, size - 2 - i)[:, None]
+        ops.forbid(scores, ends.clip(0), matches)

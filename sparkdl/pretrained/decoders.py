@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl.nn.generation import TOP_K
+from sparkdl.nn.search import TOP_K
 from sparkdl.pretrained._chat_config import GENERATION_CONFIG, PLAIN_TOKENIZER, _list_special_tokens
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import Config

@@ -5,26 +5,24 @@ Each window starts where the last complete segment of the previous one has ended
 
 from __future__ import annotations
 
+import contextvars
 import itertools
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._base.audio import Recording
 from sparkdl._base.typing import Array
-from sparkdl.nn.cached_decoding import Memory, iter_memories
-from sparkdl.nn.layer import Params
-from sparkdl.nn.layers.speech import SpeechDecoder
-from sparkdl.nn.search import Answer, Search, search_answers
-from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.ops.softmax import softmax
+from sparkdl.nn.generation import Engine
+from sparkdl.nn.search import Answer, Arithmetic, Request, Search, Sequences, arange_like
 from sparkdl.pretrained.spectrograms import TAIL, AudioProcessor, clip_levels
 
-OPEN_RECORDINGS = 32  # which are transcribed together
-INT8_PADDING_STRIDE = 4
+KEPT_WINDOWS = 2  # the spectrogram of a longer recording is computed twice, because its peak is needed first
 TIMESTAMP_FRAMES = 2  # between two timestamp tokens
 # Probabilities of the token "no speech". Spoken digits of half a second reach 0.8, and noises have 0.8 to 0.95.
 LIKELY_SILENT = 0.75
@@ -53,8 +51,7 @@ class Transcriber:
     """Transcribes recordings with one model and one choice of settings.
 
     Attributes:
-        net: The model.
-        p: Its nested parameters.
+        engine: The model, which is a `SpeechDecoder`.
         search: The settings of the search in each window.
         prompt: The decoder's first tokens, ending with the no-timestamps token. If the start token takes the place of
             the language token, the language is detected.
@@ -63,8 +60,7 @@ class Transcriber:
         seed: The seed of each window's sampling.
     """
 
-    net: SpeechDecoder
-    p: Params
+    engine: Engine
     search: Search
     prompt: Sequence[int]
     timestamps: bool
@@ -73,30 +69,39 @@ class Transcriber:
 
     def transcribe(self, recordings: Iterable[AbstractContextManager[Recording]]) -> list[list[Segment]]:
         """Return the segments of each recording. A recording is open only while it is transcribed."""
-        audio = AudioProcessor.for_layer(self.net)
+        engine = self.engine
+        audio = AudioProcessor.for_layer(engine.net)
         waiting = iter(recordings)
-        transcripts, active = list[_Transcript](), list[_Transcript]()
-        with ExitStack() as stack:
+        transcripts = list[_Transcript]()
+        queue = list[tuple[_Transcript, Callable[[], Array | None]]]()  # each with the source of its next window
+        with ExitStack() as stack, ThreadPoolExecutor(engine.threads or 1) as pool:
+
+            def request_window(each: _Transcript) -> tuple[_Transcript, Callable[[], Array | None]]:
+                read = partial(next, each.windows, None)
+                return each, pool.submit(contextvars.copy_context().run, read).result if engine.threads else read
+
             while True:
-                for opener in itertools.islice(waiting, OPEN_RECORDINGS - len(active)):
+                for opener in itertools.islice(waiting, engine.windows * (2 if engine.threads else 1) - len(queue)):
                     transcripts.append(_Transcript(list(self.prompt), self.timestamps))
                     transcripts[-1].windows = stack.enter_context(closing(transcripts[-1].iter_windows(audio, opener)))
-                    active.append(transcripts[-1])
-                if not active:
+                    queue.append(request_window(transcripts[-1]))
+                if not queue:
                     return [each.segments for each in transcripts]
-                windows = [next(each.windows, None) for each in active]
-                active = [each for each, window in zip(active, windows, strict=True) if window is not None]
-                self._transcribe_windows(active, [window for window in windows if window is not None])
+                ready = [(each, window) for each, read in queue[: engine.windows] if (window := read()) is not None]
+                self._transcribe_windows([each for each, _ in ready], [window for _, window in ready])
+                queue[: engine.windows] = [request_window(each) for each, _ in ready]
 
     def _transcribe_windows(self, transcripts: Sequence[_Transcript], windows: Sequence[Array]) -> None:
-        sources = np.reshape(windows, (len(windows), self.net.spectrogram_size))
-        for rows, memory in self._iter_memories(sources):
-            logits = self.net.compute_first_logits(memory)
-            no_speech = softmax(logits)[:, self.prompt[-1] - 1]
+        net = self.engine.net
+        sources = np.reshape(windows, (len(windows), net.spectrogram_size))
+        languages = net.start_token + 1 + np.arange(net.languages)
+        for rows, memory in self.engine.iter_memories(sources, self.search.num_beams):
+            scores = self.engine.score_first_tokens(memory, np.append(languages, self.prompt[-1] - 1))
+            no_speech = np.exp(scores[:, -1])
             prompts = np.array([transcripts[row].prompt for row in rows])
-            if self.net.languages:
-                is_unknown = prompts[:, 1] == self.net.start_token
-                prompts[is_unknown, 1] = self.net.choose_languages(logits[is_unknown])
+            if net.languages:
+                is_unknown = prompts[:, 1] == net.start_token
+                prompts[is_unknown, 1] = languages[scores[is_unknown, :-1].argmax(axis=1)]
             is_timed = np.array([transcripts[row].is_timed for row in rows])
             for group in filter(len, (np.flatnonzero(is_timed), np.flatnonzero(~is_timed))):
                 answers = self._search(memory.select(group), prompts[group], is_timed[group[0]])
@@ -104,40 +109,39 @@ class Transcriber:
                     if not _is_invented(answer, no_speech[i]):
                         transcripts[rows[i]].add_answer(prompts[i].tolist(), answer.tokens, min(self.search.stops))
 
-    def _iter_memories(self, sources: Array) -> Iterator[tuple[Array, Memory]]:
-        """Run the encoder on `sources`, and yield the row indices and the `Memory` of each batch.
-
-        With int8 weights, most padding is skipped. That changes the outputs less than the quantization does.
-        """
-        net = self.net
-        if isinstance(self.p["block_0"]["qkv"]["W"], Int8Matrix):
-            net = replace(net, encoder=replace(net.encoder, padding_stride=INT8_PADDING_STRIDE))
-        for rows, memory in iter_memories(net, self.p, sources, self.search.num_beams):
-            weights = np.concatenate([net.encoder.weigh_tokens(n, net.encoder.positions) for n in memory.counts])
-            yield rows, replace(memory, bias=np.log(weights, dtype=memory.bias.dtype))
-
-    def _search(self, memory: Memory, prompts: Array, is_timed: bool) -> list[Answer]:
-        rngs = [np.random.default_rng(self.seed) for _ in prompts]
-        search = replace(self.search, scores=True)
+    def _search(self, memory: Any, prompts: Array, is_timed: bool) -> list[Answer]:
+        request = Request(self.engine.net, replace(self.search, scores=True), prompts, [self.seed] * len(prompts))
         if is_timed:
-            return search_answers(memory, prompts[:, :-1], search, self._order_timestamps, rngs)
-        return search_answers(memory, prompts, search, None, rngs)
+            rule = _TimestampOrder(self.prompt[-1] + 1, min(self.search.stops), self.latest_start)
+            request = replace(request, prompts=prompts[:, :-1], rule=rule)
+        return self.engine.answer(request, memory)
 
-    def _order_timestamps(self, scores: Array, tokens: Array, rows: Array) -> None:
-        """Set `scores` to -inf, in place, for tokens that would break the pattern <start> text <end> or time order."""
-        zero = self.prompt[-1] + 1  # the first timestamp
-        scores[:, zero - 1] = -np.inf
-        for own, written in zip(scores, tokens[:, len(self.prompt) - 1 :], strict=True):
-            is_time = written >= zero
-            has_ended = len(written) > 1 and is_time[-1] and not is_time[-2]
-            if not len(written):
-                own[:zero] = own[zero + 1 + (len(own) if self.latest_start is None else self.latest_start) :] = -np.inf
-            elif has_ended:
-                own[: min(self.search.stops)] = own[zero : written[-1]] = -np.inf
-            else:
-                own[zero : None if is_time[-1] else written.max() + 1] = -np.inf
-            if np.logaddexp.reduce(own[zero:]) > own[:zero].max():
-                own[:zero] = -np.inf
+
+class _TimestampOrder(NamedTuple):
+    """The `Rule` that keeps the pattern <start> text <end> and the order of the times.
+
+    `zero` is the first timestamp token, and the IDs of text tokens are below `stop`.
+    """
+
+    zero: int
+    stop: int
+    latest_start: int | None
+
+    def __call__(self, ops: Arithmetic, scores: Any, s: Sequences) -> None:
+        xp, zero = ops.xp, self.zero
+        is_time = (s.steps > 0) & (s.get_last_tokens(ops) >= zero)
+        has_ended = is_time & (s.steps > 1) & (s.get_last_tokens(ops, 1) < zero)
+        latest = xp.amax(s.tokens, 1) - zero  # the prompt's tokens are below the timestamps
+        earliest = xp.where(has_ended, latest, xp.where(is_time, scores.shape[1], latest + 1))
+        times = arange_like(ops, scores[:, zero:], 1)
+        is_forbidden = times < earliest[:, None]
+        if self.latest_start is not None:
+            is_forbidden |= (s.steps == 0)[:, None] & (times > self.latest_start)
+        scores[:, zero:] = xp.where(is_forbidden, -np.inf, scores[:, zero:])
+        scores[:, zero - 1 : zero] = -np.inf
+        ops.fill_rows(scores[:, : self.stop], has_ended)
+        prefers_time = ops.logsumexp(scores[:, zero:]) > xp.amax(scores[:, :zero], 1)
+        ops.fill_rows(scores[:, :zero], prefers_time | (s.steps == 0))
 
 
 @dataclass
@@ -158,12 +162,15 @@ class _Transcript:
         """
         with opener as recording:
             total, peak = -TAIL, -np.inf
+            kept = []
             for block in audio.iter_levels(recording):
                 total += len(block)
                 peak = max(peak, block.max())
+                if total <= KEPT_WINDOWS * audio.frames:
+                    kept.append(block)
             is_long = total > audio.frames
             self.is_timed |= is_long
-            blocks = audio.iter_levels(recording)
+            blocks = iter(kept) if total <= KEPT_WINDOWS * audio.frames else audio.iter_levels(recording)
             levels = np.empty((0, audio.bands), np.float32)
             while self.start < total:
                 while len(levels) < audio.frames and (more := next(blocks, None)) is not None:

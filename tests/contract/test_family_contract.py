@@ -12,12 +12,12 @@ from PIL import Image
 import sparkdl
 from sparkdl import nn, pretrained
 from sparkdl.errors import ConfigError
-from sparkdl.nn.generation import generate_tokens
 from sparkdl.nn.transforms.transfer import pack_parameters
 from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.registry import ARCHITECTURES
 from sparkdl.pretrained.source import ModelSource
 from tests.support.families import ROWS, write_family
+from tests.support.generation import generate_tokens
 from tests.support.pretrained import TEXTS, WORDS, make_images
 from tests.support.task_cases import make_answers
 

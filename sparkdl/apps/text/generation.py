@@ -13,7 +13,7 @@ from sparkdl import nn
 from sparkdl._base.logs import inform
 from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Shape
-from sparkdl.apps.text.networks import find_decoder
+from sparkdl.apps.text.networks import find_decoder, open_engine
 from sparkdl.apps.text.transcripts import TranscriptDecoder
 from sparkdl.data import Chat, DataInfo, Speech
 from sparkdl.data.row_cost import COPY
@@ -21,11 +21,11 @@ from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import set_generation_options
 from sparkdl.errors import ConfigError
-from sparkdl.nn.generation import create_generators, generate_tokens
-from sparkdl.nn.layer import Params
+from sparkdl.nn.generation import Engine, answer_texts
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
-from sparkdl.nn.search import search_texts
+from sparkdl.nn.numpy_engine import NumpyEngine
+from sparkdl.nn.search import Search, create_seeds
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
@@ -134,7 +134,7 @@ class Generation(Task):
         answers = AnswerDecoder((), kind=kind)
         versions = {"Before": replace(decoder, lora_rank=0)} if decoder.lora_rank else {}
         for title, version in (versions | {"After": decoder}).items():
-            z, _ = answers.answer_prompts(version, p, prompts[shown])
+            z, _ = answers.answer_prompts(NumpyEngine(version, p), prompts[shown])
             columns[title] = answers.convert_tokens(z).tolist()
         return [{title: texts[i][:MAX_SHOWN_CHARS] for title, texts in columns.items()} for i in range(len(shown))]
 
@@ -153,7 +153,7 @@ class AnswerDecoder(Decoder):
 
     def generate(self, net: Network, x: Array) -> Array:
         with net.model.use_arithmetic():
-            z, cut = self.answer_prompts(*find_decoder(net), x)
+            z, cut = self.answer_prompts(open_engine(net), x)
         if cut:
             inform(
                 log,
@@ -163,27 +163,27 @@ class AnswerDecoder(Decoder):
             )
         return z
 
-    def answer_prompts(self, decoder: nn.TextDecoder, p: Params, x: Array) -> tuple[Array, int]:
+    def answer_prompts(self, engine: Engine, x: Array) -> tuple[Array, int]:
         """Generate answers to the padded prompts x (N, L). Return them as an array (N, T), and the number truncated.
 
         The array holds each token id plus 1, with 0 for padding. The row of an empty prompt is NaN.
         """
         kind = self.kind
         rows = np.flatnonzero(x[:, 0])
-        prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
-        stops = kind.get_encoder().chat_format.stops
-        copies = [self.copies[row] for row in rows] if self.copies else None
-        if isinstance(decoder, nn.EncoderDecoder):
-            search = kind.build_search().limit_to_positions(decoder, 1)
-            rngs = create_generators(prompts, kind.seed, copies) if kind.temperature else []
-            answers = search_texts(decoder, p, x[rows], search, rngs)
-            cut = sum(map(search.is_cut, answers))
+        x = x[:, : 1 + np.flatnonzero(x.any(axis=0)).max(initial=0)]
+        seeds = []
+        if kind.temperature:
+            prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
+            seeds = create_seeds(prompts, kind.seed, [self.copies[row] for row in rows] if self.copies else None)
+        if isinstance(engine.net, nn.EncoderDecoder):
+            search = kind.build_search().limit_to_positions(engine.net, 1)
         else:
-            generated = generate_tokens(
-                decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed, copies=copies
-            )
-            answers = [[token for token in tokens if token not in stops] for tokens in generated]
-            cut = sum(tokens[-1] not in stops for tokens in generated)
+            stops = tuple(kind.get_encoder().chat_format.stops)
+            search = Search(stops=stops, max_new_tokens=kind.max_new_tokens, temperature=kind.temperature)
+        answers = answer_texts(engine, x[rows], search, seeds)
+        cut = sum(map(search.is_cut, answers))
+        if not isinstance(engine.net, nn.EncoderDecoder):
+            answers = [tokens if search.is_cut(tokens) else tokens[:-1] for tokens in answers]
         z = np.full((len(x), 1 + max(map(len, answers), default=0)), np.nan)
         for row, tokens in zip(rows, answers, strict=True):
             z[row] = 0

@@ -15,10 +15,12 @@ from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn.bags import get_first_bag
+from sparkdl.nn.generation import Engine
 from sparkdl.nn.layer import Params
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layers.tabular import escape_column_name
 from sparkdl.nn.layers.text_readers import TextReader
+from sparkdl.nn.numpy_engine import NumpyEngine
 from sparkdl.tasks.lifecycle import Network
 
 BAG_DIM = 64
@@ -104,6 +106,14 @@ def find_decoder(net: Network) -> tuple[nn.TextDecoder, Params]:
     for name in prefix.split("/")[:-1]:
         p = p[name]
     return cast(nn.TextDecoder, decoder), p
+
+
+def open_engine(net: Network) -> Engine:
+    """Return what generates with the language model in a network, on the model's device if this process has one."""
+    decoder, p = find_decoder(net)
+    if (assigned := net.model.find_device()) is None:
+        return NumpyEngine(decoder, p)
+    return net.model.open_on_device(assigned).open_engine(net.model, net.params, decoder, p)
 
 
 def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:

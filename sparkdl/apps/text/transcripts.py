@@ -10,11 +10,12 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.apps.text.networks import find_decoder
+from sparkdl.apps.text.networks import find_decoder, open_engine
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.tabular.kinds.audio import iter_recordings, open_recording
 from sparkdl.data.tabular.kinds.speech import Speech
-from sparkdl.nn.layer import Params
+from sparkdl.nn.generation import Engine
+from sparkdl.nn.numpy_engine import NumpyEngine
 from sparkdl.pretrained.spectrograms import FRAME_RATE
 from sparkdl.pretrained.transcription import Segment, Transcriber
 from sparkdl.tasks.decoders import Decoder, OutputColumns
@@ -45,7 +46,7 @@ class TranscriptDecoder(Decoder):
     def generate(self, net: Network, x: Array) -> Array:
         rows = np.flatnonzero(x[:, 0])
         with net.model.use_arithmetic():
-            transcripts = self.transcribe(*find_decoder(net), rows)
+            transcripts = self.transcribe(open_engine(net), rows)
         lines = [
             [n for start, end, ids in each for n in (-1 - start, -1 - end, *np.add(ids, 1))] for each in transcripts
         ]
@@ -54,13 +55,13 @@ class TranscriptDecoder(Decoder):
             z[row] = np.pad(line, (0, z.shape[1] - len(line)))
         return z
 
-    def transcribe(self, decoder: Any, p: Params, rows: Array) -> list[list[Segment]]:
-        """Transcribe the recordings at the indices `rows` with the weights `p`. Return each one's segments."""
+    def transcribe(self, engine: Engine, rows: Array) -> list[list[Segment]]:
+        """Transcribe the recordings at the indices `rows`. Return each one's segments."""
         kind = self.kind
         latest_start = kind.get_encoder().configs["generation_config.json"].get("max_initial_timestamp_index")
         settings = kind.build_search(), kind.build_prompt(), kind.return_timestamps, latest_start, kind.seed
         recordings = (open_recording(value) for _, value in iter_recordings(self.values, (), rows.tolist()))
-        return Transcriber(decoder, p, *settings).transcribe(recordings)
+        return Transcriber(engine, *settings).transcribe(recordings)
 
     def compare_transcripts(self, net: Network, expected: list[Any]) -> list[dict[str, str]]:
         """Return each of the first rows' `expected` transcript, and the model's before and after fine-tuning."""
@@ -68,7 +69,8 @@ class TranscriptDecoder(Decoder):
         shown = [{"Expected": str(text)} for text in expected]
         versions = {"Before": replace(decoder, lora_rank=0)} if decoder.lora_rank else {}
         for title, version in (versions | {"After": decoder}).items():
-            for row, segments in zip(shown, self.transcribe(version, p, np.arange(len(shown))), strict=True):
+            transcripts = self.transcribe(NumpyEngine(version, p), np.arange(len(shown)))
+            for row, segments in zip(shown, transcripts, strict=True):
                 row[title] = self.spell(token for segment in segments for token in segment.tokens)
         return shown
 

@@ -47,7 +47,7 @@ def get_head_size(net: TransformerOptions) -> int:
 class Blocks:
     """One pass through the blocks. A normalization or a projection applies if the parameters have one of its name.
 
-    Decoding with a key-value cache can replace `attend` and `attend_to_memory`.
+    Decoding with a key-value cache replaces the public methods other than `run`.
 
     Attributes:
         net: The transformer.
@@ -72,7 +72,7 @@ class Blocks:
         net, kept = self.net, self.packing.kept
         dtype = get_product_dtype(self.c)
         with disable_autocast(self.c):
-            self._start_attention(p, dtype)
+            self.start_attention(p, dtype)
             h = self._normalize(p, "embedding_norm" if net.pre_norm else "norm", scale(h, net.embedding_scale))
             h = self._apply_dropout(h.to(dtype))
             if "projection" in p:
@@ -85,7 +85,7 @@ class Blocks:
                     self.seeds = None if self.seeds is None else self.seeds.index_select(0, kept)
                     kept = None
                 h = self._add_residual(block, "norm1", self._apply_dense(block["out"], y), h)
-                if self.memory is not None:
+                if "cross_query" in block:
                     h = self._apply_cross_attention(block, h, i)
                 y = self._apply_mlp(block, self._normalize(block, "norm2", h, net.pre_norm))
                 h = self._add_residual(block, "norm2", y, h)
@@ -102,10 +102,13 @@ class Blocks:
 
     def attend_to_memory(self, p: Tensors, q: Tensor, block: int) -> Tensor:
         """Return the cross-attention (T, heads, d) for the queries of a block with parameters p."""
-        kv = self._apply_dense(p["cross_kv"], self.encoded)
-        return self.cross_attention(q, *kv.unflatten(1, (2, *q.shape[1:])).unbind(1))
+        return self.cross_attention(q, *self.project_memory(p, block))
 
-    def _start_attention(self, p: Tensors, dtype: torch.dtype) -> None:
+    def project_memory(self, p: Tensors, block: int) -> tuple[Tensor, ...]:
+        """Return the keys and the values (S', heads, d) of the encoder's outputs, for a block with parameters p."""
+        return tuple(self._apply_dense(p["cross_kv"], self.encoded).unflatten(1, (2, self.net.heads, -1)).unbind(1))
+
+    def start_attention(self, p: Tensors, dtype: torch.dtype) -> None:
         """Compute what the attention of all blocks shares."""
         net, packing = self.net, self.packing
         self.attention = Attention(packing, packing, net.attention_scale or None, net.causal)

@@ -62,7 +62,7 @@ def _run_transformer(net: PackedTransformer, p: Tensors, x: Rows, c: Pass) -> Te
     shape = len(x), *net.out_shape(tuple(x.shape[1:]))
     if not len(x):
         return torch.zeros(shape, dtype=c.dtype, device=c.device)
-    y, packing = _compute_results(net, p, x, _count_positions(net, x), c)
+    y, packing = compute_results(net, p, x, _count_positions(net, x), c)
     size = math.prod(shape[: len(shape) - y.ndim + 1])
     return y.new_zeros(size + 1, *y.shape[1:]).index_copy_(0, packing.places, y)[:size].view(shape)
 
@@ -76,13 +76,13 @@ def _count_positions(net: PackedTransformer, x: Rows) -> int:
     return int(x.shape[1] - (net.spectrogram_size if isinstance(net, SpeechDecoder) else 0))
 
 
-def _compute_results(net: PackedTransformer, p: Tensors, x: Rows, length: int, c: Pass) -> tuple[Tensor, Packing]:
+def compute_results(net: PackedTransformer, p: Tensors, x: Rows, length: int, c: Pass) -> tuple[Tensor, Packing]:
     """Return the packed results, which belong at `Packing.places`, for samples of up to `length` tokens."""
     memory = None
     if isinstance(net, CrossAttendingTransformer):
         sources = map_rows(lambda rows: net.split_samples(rows)[0], x, c)
         limit = _count_positions(net.encoder, sources) if isinstance(net, SpeechDecoder) else length
-        memory = _compute_results(net.adapted_encoder, select_encoder(p), sources, limit, c)
+        memory = compute_results(net.adapted_encoder, select_encoder(p), sources, limit, c)
     has_weighted_keys = isinstance(net, AudioEncoder) and net.padding_stride > 1
     has_bias = net.relative_bias or net.distance_buckets > 0 or has_weighted_keys
     is_padded = has_bias or not attention.has_flash_kernel(c.device, get_product_dtype(c), get_head_size(net))
@@ -91,9 +91,9 @@ def _compute_results(net: PackedTransformer, p: Tensors, x: Rows, length: int, c
     blocks = Blocks(options, packing, c, memory, _draw_seeds(net, packing, x, c))
     if isinstance(net, SpeechDecoder) and net.languages:
         packing = _detect_languages(net, p, x, blocks)
-    h = blocks.run(p, _embed(net, p, x, packing, c))
+    h = blocks.run(p, embed(net, p, x, packing, c))
     if isinstance(net, TextDecoder):
-        return _compute_token_losses(scale(h, net.logit_scale), _get_output_table(net, p), packing.targets, c), packing
+        return _compute_token_losses(scale(h, net.logit_scale), get_output_table(net, p), packing.targets, c), packing
     y = h if packing.weights is None else _pool(net, h, packing)
     y = y if net.head is None else run_layer(net.head, p.get("head", {}), y, c).to(c.dtype)
     return (F.normalize(y, eps=MIN_NORM) if net.normalize else y)[:, : net.output_dim or None], packing
@@ -122,7 +122,7 @@ def _draw_seeds(net: PackedTransformer, packing: Packing, x: Rows, c: Pass) -> T
     return hash_integers(hash_integers(samples.int().index_select(0, packing.owners) ^ step) + packing.positions.int())
 
 
-def _embed(net: Any, p: Tensors, x: Rows, packing: Packing, c: Pass) -> Tensor:
+def embed(net: Any, p: Tensors, x: Rows, packing: Packing, c: Pass) -> Tensor:
     """Return the embeddings (T, D) of the rows."""
     if isinstance(net, VisionTransformer):
         grid = c.tensor(x).reshape(len(x), x.shape[1] // net.patch, net.patch, x.shape[2] // net.patch, -1)
@@ -160,7 +160,8 @@ def _pool(net: PackedTransformer, h: Tensor, packing: Packing) -> Tensor:
     return torch.cat(parts, dim=1)[:-1]
 
 
-def _get_output_table(net: TextDecoder, p: Tensors) -> Tensor:
+def get_output_table(net: TextDecoder, p: Tensors) -> Tensor:
+    """Return the embeddings (V, D) whose products with a state are its logits."""
     return p["tokens"]["E"][1:] if net.tied else p["head"]["E"]
 
 
@@ -192,7 +193,7 @@ def _detect_languages(net: SpeechDecoder, p: Tensors, x: Rows, blocks: Blocks) -
         return packing
     with torch.no_grad():
         detector = Blocks(replace(net, dropout=0.0), packing._replace(kept=None), c, blocks.memory)
-        h = detector.run(p, _embed(net, p, x, packing, c))
-        logits = F.linear(h * net.logit_scale, _get_output_table(net, p)[first : first + net.languages])
+        h = detector.run(p, embed(net, p, x, packing, c))
+        logits = F.linear(h * net.logit_scale, get_output_table(net, p)[first : first + net.languages])
     is_unknown = (packing.positions == 1) & (packing.tokens == first)
     return packing._replace(tokens=torch.where(is_unknown, logits.argmax(1).roll(1) + first + 1, packing.tokens))

@@ -6,6 +6,10 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
+from sparkdl.nn.generation import answer_texts
+from sparkdl.nn.numpy_engine import NumpyEngine
+from sparkdl.nn.param_tree import iter_parameters, map_parameters
+from sparkdl.nn.search import Search
 from sparkdl.nn.transforms.transfer import freeze, pack_parameters
 from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.registry import ARCHITECTURES
@@ -17,22 +21,25 @@ from tests.support.speech import write_whisper
 pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from tests.support.devices import assert_matches_numpy, create_context
+from sparkdl.device.generation.engine import DeviceEngine
+from tests.support.devices import DEVICE, assert_matches_numpy, create_context
 
 pytestmark = pytest.mark.long
 
 LENGTH = 140  # beyond the windows of ModernBERT, Mistral and Phi-3
 
 
+def is_generator(row):
+    return not row.pooling and ARCHITECTURES[row.model_type].modality == "chat"
+
+
 def load_family(row, folder):
     if row.tokenizer == "audio":
         return load_from_source(ModelSource(write_whisper(folder), None), None, head="answers")
-    family = ARCHITECTURES[row.model_type]
-    is_generator = not row.pooling and family.modality == "chat"
     kind = "AutoModelForCausalLM" if row.tokenizer == "chat" else "AutoModelForSeq2SeqLM"
-    write_family(row, folder, kind if is_generator else "AutoModel")
+    write_family(row, folder, kind if is_generator(row) else "AutoModel")
     length = None if row.tokenizer == "image" else LENGTH
-    return load_from_source(ModelSource(str(folder), None), length, head="answers" * is_generator)
+    return load_from_source(ModelSource(str(folder), None), length, head="answers" * is_generator(row))
 
 
 def draw_batch(encoder, model, lengths):
@@ -65,3 +72,13 @@ def test_family_matches_numpy(name, has_adapters, tmp_path):
         model, params = freeze(model, params, ["*", "!*lora*"])
     batch, other = (draw_batch(encoder, model, lengths) for lengths in [(140, 30, 50), (40, 136, 44)])
     assert_matches_numpy(model, params, *batch, other=other, create_ctx=lambda: create_context(train=False))
+
+
+@pytest.mark.parametrize("name", [name for name, row in ROWS.items() if row.tokenizer != "audio" and is_generator(row)])
+def test_family_generates_numpys_answers(name, tmp_path):
+    net, p = load_family(ROWS[name], tmp_path)._network
+    p = map_parameters(p, (value.astype(float) for _, value, _ in iter_parameters(p)))
+    x = np.random.default_rng(0).integers(5, 40, (4, LENGTH)) * (np.arange(LENGTH) < np.c_[[3, 95, 122, 135]])
+    search = Search(stops=(3,), max_new_tokens=12, no_repeat_ngram_size=2)
+    expected = answer_texts(NumpyEngine(net, p), x, search)
+    assert answer_texts(DeviceEngine(net, p, DEVICE, 1.0, "float32"), x, search) == expected

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.nn.generation import generate_tokens
 from sparkdl.nn.layers import packed_transformer
 from sparkdl.nn.transforms.transfer import pack_parameters
 from sparkdl.ops import vocabulary
 from sparkdl.pretrained.registry import ARCHITECTURES
 from sparkdl.pretrained.weights import from_transformers, to_transformers
+from tests.support.generation import generate_tokens
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

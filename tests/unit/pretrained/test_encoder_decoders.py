@@ -11,12 +11,13 @@ import sparkdl
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.errors import ConfigError
 from sparkdl.nn import cached_decoding
-from sparkdl.nn.search import Search, _Beams, _SinglePaths
+from sparkdl.nn.selection import Beams
 from sparkdl.ops.cached_attention import attend_to_cache
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
 from tests.support.commands import require_success
 from tests.support.encoder_decoders import ANSWERS, BART, PROMPTS, SETTINGS
+from tests.support.generation import create_request, draw_tokens
 from tests.support.pretrained import GOLDEN
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -124,15 +125,15 @@ def test_a_model_that_samples_follows_the_seed(name, tmp_path):
 
 @pytest.mark.parametrize(("options", "tokens"), [({"top_k": 2}, {1, 3}), ({"top_p": 0.8}, {0, 1, 3})])
 def test_sampling_keeps_only_the_likeliest_tokens(options, tokens):
-    paths = _SinglePaths(Search(stops=(), max_new_tokens=1, temperature=1.0, **options), 1, [np.random.default_rng(0)])
-    assert {paths._sample(np.log([0.2, 0.4, 0.1, 0.3]), 0) for _ in range(100)} == tokens
+    assert set(draw_tokens([0.2, 0.4, 0.1, 0.3], 100, temperature=1.0, **options)) == tokens
 
 
 def test_beams_draw_their_candidates_by_the_probability_of_the_whole_sequence():
-    beams = _Beams(Search(stops=(), max_new_tokens=1, temperature=2.0, num_beams=2), 1, [np.random.default_rng(0)])
+    beams = Beams(create_request(50, temperature=2.0, num_beams=2))
+    rng = np.random.default_rng(0)
     scores = np.log(np.full((400, 2, 50), 1 / 50))
     for own in scores:
-        beams._sample(own, np.log([16 / 17, 1 / 17]), 0)
+        beams._sample(own, np.log([16 / 17, 1 / 17]), rng)
     drawn = np.isfinite(scores)
     assert set(drawn.sum(axis=(1, 2))) == {4}
     assert drawn[:, 0].sum() / drawn.sum() == pytest.approx(0.8, abs=0.04)

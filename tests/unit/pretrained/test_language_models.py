@@ -15,11 +15,12 @@ from sparkdl.backends.spark import broadcast
 from sparkdl.backends.spark.serialization import to_bytes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.plan import memory
-from sparkdl.nn import generation
+from sparkdl.nn import prompt_decoding
 from sparkdl.pretrained import loading
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
 from tests.support.commands import require_success
+from tests.support.generation import draw_tokens
 from tests.support.pretrained import GOLDEN
 from tests.support.task_cases import make_answers
 
@@ -234,8 +235,8 @@ def test_an_answer_does_not_depend_on_its_batch(untuned, monkeypatch):
     prompts = [f"{'why ' * (i % 5)}{i}" + "z" * (78 - i) * (i % 3 == 0) * (i % 5 == 0) for i in range(16)]
     longer = untuned.with_generation(max_new_tokens=12)
     alone = [longer.predict_labels([prompt])[0] for prompt in prompts]
-    monkeypatch.setattr(generation, "MAX_ROWS", 7)
-    monkeypatch.setattr(generation, "CACHE_GROWTH", 2)
+    monkeypatch.setattr(prompt_decoding, "MAX_ROWS", 7)
+    monkeypatch.setattr(prompt_decoding, "CACHE_GROWTH", 2)
     assert longer.predict_labels(prompts).tolist() == alone
     assert len(set(map(len, alone))) > 1
 
@@ -253,8 +254,7 @@ def test_sampling_follows_the_temperature_and_the_seed(untuned, tmp_path):
 
 
 def test_draws_have_the_tempered_probabilities():
-    rng = np.random.default_rng(0)
-    draws = [generation.choose_token(np.log([0.8, 0.2]), 2.0, rng) for _ in range(3000)]
+    draws = draw_tokens([0.8, 0.2], 3000, temperature=2.0)
     assert np.mean(draws) == pytest.approx(1 / 3, abs=0.03)
 
 

@@ -16,9 +16,10 @@ from sparkdl.apps.text.networks import find_decoder
 from sparkdl.cli.commands import predict, train
 from sparkdl.data import Audio, Speech
 from sparkdl.errors import ConfigError, DataError, SparkdlError
+from sparkdl.nn.numpy_engine import NumpyEngine
 from sparkdl.nn.search import Answer
 from sparkdl.pretrained.spectrograms import AudioProcessor
-from sparkdl.pretrained.transcription import Transcriber, _is_invented
+from sparkdl.pretrained.transcription import _is_invented
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.speech import RATE, WHISPER, encode, make_sound
@@ -147,8 +148,7 @@ def test_skipped_padding_counts_with_its_weight(model):
     logits = []
     for stride, counts in ((1, [100, 100]), (4, [79, 88])):
         thinned = replace(net, encoder=replace(net.encoder, padding_stride=stride))
-        transcriber = Transcriber(thinned, p, model.data.spec.columns["audio"].build_search(), [], False, 0, 0)
-        ((_, memory),) = transcriber._iter_memories(sources)
+        ((_, memory),) = NumpyEngine(thinned, p).iter_memories(sources, 1)
         assert memory.counts.tolist() == counts
         logits.append(net.compute_first_logits(memory))
     np.testing.assert_allclose(*logits, atol=1e-4)
