@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import numpy as np
 
 from sparkdl._base.codec.schema import NotSerializableError
+from sparkdl._base.device_jobs import DEFAULT_DEVICE, ScoringOptions, check_device
+from sparkdl._base.devices import Device
 from sparkdl._base.fields import check_choice
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
@@ -22,6 +24,7 @@ from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_pa
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.open_columns import bind_columns, binds_columns
+from sparkdl.api.inference.placement import place_model
 from sparkdl.api.inference.predictor import Predictor
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.inference.scoring import Scorer
@@ -31,11 +34,13 @@ from sparkdl.api.model_files import is_occupied_by_non_model, is_onnx_file, rest
 from sparkdl.api.registries import EXPORTERS
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
+from sparkdl.data.row_cost import RowCost
 from sparkdl.data.source.frames import convert_frame, convert_like, is_spark_frame
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import (
     encoders_to_tensors,
     quantize_frozen_encoders,
+    set_encoder_device,
     set_encoder_precision,
     set_generation_options,
 )
@@ -120,7 +125,10 @@ class TrainedModel:
     _loaded_module: Any = field(default=None, kw_only=True)  # likewise from `from_pretrained`; `fit` does not import it
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "data", set_encoder_precision(self.data, self.model.precision))
+        if DEFAULT_DEVICE != "cpu" and self.model.device == "cpu" and self.model.scoring is None:
+            object.__setattr__(self, "model", replace(self.model, device=DEFAULT_DEVICE, scoring=ScoringOptions()))
+        data = set_encoder_precision(self.data, self.model.precision)
+        object.__setattr__(self, "data", set_encoder_device(data, self.model.device, self.model.scoring))
         has_threshold = self.data.threshold is not None
         if self.verdict is not None and self.verdict.ignores_threshold != has_threshold:
             object.__setattr__(self, "verdict", replace(self.verdict, ignores_threshold=has_threshold))
@@ -578,7 +586,9 @@ class TrainedModel:
     def _apply_task(self, name: str, method: str, data: Any, **options: Any) -> Any:
         """Predict from histories, and return a Spark, pandas or Arrow result to match `data`."""
         task = require_task(self.bound_task, name, method)
-        return convert_like(task.predict(self._network, task.open_frame(data), **options), data)
+        cost = RowCost(self.model.net.estimate_cost(self.model.in_shape).work)
+        network = Network(place_model(self.model, self.data, cost, data)[0], self.params)
+        return convert_like(task.predict(network, task.open_frame(data), **options), data)
 
     @binds_columns
     def embed(
@@ -835,7 +845,8 @@ class TrainedModel:
 
         Args:
             precision: "float32", "bfloat16" to round the operands of matrix products, or "auto" to do so on processors
-                with AMX. A trained model starts with the value of `training.precision`.
+                with AMX. A trained model starts with the value of `training.precision`. On a GPU, "auto" allows
+                float16, as does a model on which this method has not been called.
 
         Returns:
             A new model, which keeps the precision when it is saved.
@@ -845,7 +856,28 @@ class TrainedModel:
         """
         if precision == "bfloat16" and self.params.dtype != np.float32:
             raise InvalidValueError(f"bfloat16 needs float32 weights; got {self.params.dtype}. Train in float32.")
-        return replace(self, model=replace(self.model, precision=precision))
+        scoring = ScoringOptions(allows_float16=precision == "auto")
+        return replace(self, model=replace(self.model, precision=precision, scoring=scoring))
+
+    def with_device(self, device: Device) -> TrainedModel:
+        """Choose where the network and its pretrained encoders score, in this process and in Spark's tasks.
+
+        On a GPU, probabilities and normalized embeddings stay within 0.002 of those on a CPU. Products use float16 if a
+        check on the first rows allows that, unless `with_precision` has named a type.
+
+        Args:
+            device: "cuda" for a GPU, "cpu" for NumPy, or "auto" for a GPU if there is one and the job repays starting
+                it. "torch:cpu" runs the code for GPUs on a CPU. A process that scores without a usable GPU under
+                "cuda" raises ConfigError. The driver of a Spark job needs none.
+
+        Returns:
+            A new model with the same weights. Saving or pickling it does not keep the device.
+
+        Raises:
+            ValueError: If the device is unknown, or names one GPU.
+        """
+        scoring = self.model.scoring or ScoringOptions()
+        return replace(self, model=replace(self.model, device=check_device("with_device", device), scoring=scoring))
 
     def evaluate(
         self, data: Dataset, workers: int = 0, *, label: str | None = None, metrics: Sequence[Any] | None = None
@@ -1183,6 +1215,7 @@ class TrainedModel:
             with suppress(NotSerializableError):  # such as a function in a field of a built-in layer
                 return _unpickle, (self.serialize_to_files(), unsaved)
         values = {each.name: getattr(self, each.name) for each in fields(self) if not each.name.startswith("_")}
+        values["model"] = replace(self.model, device="cpu", scoring=None) if self.model.scoring else self.model
         return partial(TrainedModel, **values), ()
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:

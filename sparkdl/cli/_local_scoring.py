@@ -18,8 +18,9 @@ import pyarrow as pa
 
 from sparkdl._base.counting import COUNTER, RowCounter, show_count, use_value
 from sparkdl._base.logs import inform
+from sparkdl.api.inference.placement import read_ahead
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inference.small_files import find_row_limit, read_ahead
+from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.compiled.dispatch import iterate_with_numpy
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
@@ -32,6 +33,7 @@ from sparkdl.storage.files import LocalFiles, list_folder
 log = logging.getLogger(__name__)
 
 MAX_PART_ROWS = 1024
+DEVICE_PART_FACTOR = 32  # so that a part has enough chunks to keep a GPU busy
 SUFFIX = ".arrows"  # of files whose names start with "_", so that Spark's readers skip them
 
 Results = Generator[tuple[pa.RecordBatch, pa.StructArray]]  # input batches with their predictions
@@ -48,6 +50,8 @@ def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, outp
         yield iterate_with_numpy(results) if is_small else results
         return
     size = math.ceil(min(max(short_rows // LEAST_PARTS, PART_ROWS), MAX_PART_ROWS) * rows / short_rows)
+    if scorer.choose_device(rows) == "cuda":
+        size *= DEVICE_PART_FACTOR
 
     def read_parts() -> Iterator[pa.RecordBatch]:
         parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
@@ -92,7 +96,7 @@ def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch]) -> Results
             yield batch
 
     for scored in scorer.score_batches(scorer.number_copies(remember_batches()), split=False):
-        yield pending.pop(), scored
+        yield pending.pop(0), scored
 
 
 def _continue_scoring(

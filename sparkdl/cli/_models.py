@@ -7,9 +7,10 @@ import os
 import posixpath
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 import sparkdl
+from sparkdl._base.devices import Device
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model_files import is_onnx_file
@@ -28,6 +29,16 @@ def add_model_arguments(parser: argparse.ArgumentParser, *, nargs: str | None = 
     """Add the positional argument `model`, and `--features`."""
     parser.add_argument("model", nargs=nargs, help="model folder, or a finished model's folder or name on the Hub")
     parser.add_argument("--features", type=parse_columns, metavar="A,B", help="columns that a finished model reads")
+
+
+def add_device_option(parser: argparse.ArgumentParser) -> None:
+    """Add `--device` to a command that scores."""
+    parser.add_argument("--device", choices=get_args(Device), help="score on GPUs (cuda), or only if that pays (auto)")
+
+
+def move_model(model: sparkdl.TrainedModel, device: Device | None) -> sparkdl.TrainedModel:
+    """Apply `--device`, if it is given."""
+    return model if device is None else model.with_device(device)
 
 
 def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedModel:

@@ -17,6 +17,7 @@ from sparkdl.device.passes import HostRows, Pass, to_numpy, upload_arrays
 from sparkdl.device.runtime import hold_device, use_exact_float32
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.nn.layer import CommunicationHooks, Ctx
+from sparkdl.ops.int8 import Int8Matrix
 
 log = logging.getLogger(__name__)
 
@@ -44,10 +45,11 @@ def compare_with_numpy(network: DeviceNetwork, params: Array, flat: Tensor, x: A
     model = replace(network.model, device="cpu", precision="float32")
     vars(model)["layout"] = network.model.layout  # whose embedding tables may be reduced to a step's rows
     rows = min(NUMPY_ROWS, int(MAX_NUMPY_WORK / max(1, model.net.estimate_cost(model.in_shape).work)))
-    if not len(x := x[:rows]):
+    has_int8 = any(isinstance(value, Int8Matrix) for value in model.layout.constants.values())  # NumPy rounds x too
+    if has_int8 or not len(x := x[:rows]):
         return
     with use_numpy_in_thread(), np.errstate(all="ignore"):
-        expected = model.predict_raw(params, x).astype(np.float64)
+        expected = model.predict_raw(params, x.astype(params.dtype) if x.dtype == np.uint8 else x).astype(float)
     exact = replace(network, is_bfloat16=False, constants={}) if network.is_bfloat16 else network
     actual, again = (_predict(exact, flat, x, seed) for seed in (0, 1))
     if not np.isfinite(expected).all() or _exceeds_rounding(again, actual):  # such as dropout that always applies
@@ -67,12 +69,12 @@ def allows_bfloat16(network: DeviceNetwork, flat: Tensor, x: Array, y: Array, w:
     if network.dtype != torch.float32 or not is_fast or work < MIN_BFLOAT16_WORK:
         return False
     rows = HostRows.from_batch(model.cast_input(x[:PRECISION_ROWS], np.float32))
-    targets = upload_arrays((y[:PRECISION_ROWS], None if w is None else w[:PRECISION_ROWS]), network.device)
+    targets, weights = upload_arrays((y[:PRECISION_ROWS], None if w is None else w[:PRECISION_ROWS]), network.device)
     results = []
     for each in (network, replace(network, is_bfloat16=True, constants={})):
         with hold_device(network.device), use_exact_float32():
             alone = ctx._replace(exchange=CommunicationHooks(), rng=np.random.default_rng(0))
-            grad, _, z = each.compute_gradient(flat, rows, *targets, each.start_pass(alone, has_noise=False))
+            grad, _, z = each.compute_gradient(flat, rows, targets, weights, each.start_pass(alone, has_noise=False))
         results.append((grad[: model.layout.num_trainable], z))
     (grad, z), (rounded_grad, rounded_z) = results
     error = float((rounded_z - z).norm() / z.norm().clamp(min=ERROR_FLOOR))

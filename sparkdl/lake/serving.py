@@ -16,6 +16,8 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
 from sparkdl._base.credentials import SQL_MASK, is_masked, mask_keys_in_errors, redact
+from sparkdl._base.device_jobs import check_device
+from sparkdl._base.devices import Device
 from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
@@ -73,6 +75,7 @@ class ServedModel:
         quantiles: Levels that a forecaster adds to its forecasts.
         mean: Whether a forecaster adds the mean.
         version: Number of a version to score with instead of the one in production.
+        device: Where to score, as in `TrainedModel.with_device`.
     """
 
     def __init__(
@@ -85,8 +88,10 @@ class ServedModel:
         quantiles: Sequence[float] = (),
         mean: bool = False,
         version: str | int | None = None,
+        device: Device | None = None,
     ) -> None:
         self.registry = registry
+        self._device = device and check_device("ServedModel", device)
         self._version = version
         self.int8 = int8
         self.tolerant = tolerant
@@ -109,6 +114,7 @@ class ServedModel:
         if self._loaded is None or (self._loaded[0], self._about) != (version.name, version.about):
             model = load(version.model_path)
             model = model.quantized() if self.int8 else model
+            model = model.with_device(self._device) if self._device else model
             self._loaded = version.name, model.with_invalid_rows_allowed() if self.tolerant else model
             self._about = version.about
             log.info("scoring with version %s of %s", version.name, self.registry.root)

@@ -14,7 +14,7 @@ from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator
 from sparkdl.ml.params import add_param_getters, add_param_setters, declare_param, get_param_values
-from sparkdl.ml.stages import StagePersistenceMixin
+from sparkdl.ml.stages import DeviceMixin, StagePersistenceMixin
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 
 
@@ -93,7 +93,7 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NeuralNetworkForecastingModel(Model, _SharedParams):
+class NeuralNetworkForecastingModel(Model, _SharedParams, DeviceMixin):
     """A fitted forecaster. `transform` takes the past rows, and returns one row per series and future step.
 
     Values of `futureCols` come from rows with a null label, which are appended to the past rows.

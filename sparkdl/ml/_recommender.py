@@ -29,7 +29,7 @@ from sparkdl.ml._history_estimator import HistoryEstimator
 from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import add_param_getters, add_param_setters, declare_param, get_param_values
 from sparkdl.ml.persistence import USERS_FOLDER, StageReader, StageWriter, _resolve_path
-from sparkdl.ml.stages import StagePersistenceMixin
+from sparkdl.ml.stages import DeviceMixin, StagePersistenceMixin
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.tasks.groups import get_schema, map_groups
 from sparkdl.tasks.registry import require_task
@@ -139,7 +139,7 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NeuralNetworkRecommendationModel(Model, _SharedParams):
+class NeuralNetworkRecommendationModel(Model, _SharedParams, DeviceMixin):
     """A fitted recommender with the methods of `ALSModel`. It keeps the encodings of the users in the training data.
 
     Attributes:

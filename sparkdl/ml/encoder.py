@@ -7,8 +7,9 @@ import json
 import os
 import posixpath
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import pyarrow as pa
 from pyspark import keyword_only
@@ -20,6 +21,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl import pretrained
+from sparkdl._base.device_jobs import DEFAULT_DEVICE, ScoringOptions, check_device
+from sparkdl._base.devices import Device
+from sparkdl.api.inference.placement import adapt_cost, place_job
 from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data.names import select_sources
@@ -74,6 +78,7 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
     prompt = Param(Params._dummy(), "prompt", "text to put before each value", TypeConverters.toString)
 
     _input_kwargs: dict[str, Any]
+    _device = DEFAULT_DEVICE
 
     @keyword_only
     def __init__(
@@ -92,6 +97,15 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
         self._loaded = dict[tuple[Any, ...], pretrained.Encoder]()  # by the values of LOAD_PARAMS
         self._setDefault(outputCol="embedding", int8=False)
         self.setParams(**self._input_kwargs)
+
+    def setDevice(self, value: Device) -> Self:
+        """Choose where this stage embeds, and return it. A saved stage does not keep the choice.
+
+        Args:
+            value: A device of `TrainedModel.with_device`, such as "cuda".
+        """
+        self._device = check_device("setDevice", value)
+        return self
 
     def write(self) -> StageWriter:
         """Return a writer that saves the params and the weights."""
@@ -136,13 +150,16 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
                 f"The {encoder.modality} encoder {encoder.name!r} takes {INPUT_TYPES[encoder.modality]}, but "
                 f"{source!r} is {actual.simpleString()}."
             )
-        shared = broadcast_cached(spark, encoder, owner=encoder)
+        sources = select_sources(dataset.columns, [source])
+        cost = estimate_encoder_cost(sources[0], encoder)
+        device, options = place_job(self._device, ScoringOptions(), cost, dataset)
+        placed = encoder if device == "cpu" else replace(encoder, device=device, _scoring=options)
+        shared = broadcast_cached(spark, placed, owner=encoder)
         encode = create_udf(partial(_encode_batches, shared), T.ArrayType(T.FloatType()))
         size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
-        sources = select_sources(dataset.columns, [source])
-        if not encoder.is_quantized:
+        if device == "cpu" and not encoder.is_quantized:
             suggest_int8(dataset, sources, [(encoder.net, encoder.in_shape)], "Set int8=True")
-        dataset = split_for_scoring(dataset, sources, estimate_encoder_cost(sources[0], encoder))
+        dataset = split_for_scoring(dataset, sources, adapt_cost(cost, device))
         return dataset.select("*", array_to_vector(encode(column)).alias(output, metadata=size))
 
 

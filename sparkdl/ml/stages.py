@@ -15,6 +15,7 @@ from pyspark.ml.linalg import Vector
 from pyspark.ml.util import MLReadable, MLWritable
 from pyspark.sql import DataFrame
 
+from sparkdl._base.devices import Device
 from sparkdl._base.inputs import Inputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
@@ -52,6 +53,21 @@ class StagePersistenceMixin(MLReadable[Any], MLWritable):
     def read(cls) -> StageReader[Any]:
         """Return an MLReader for this class. `load(path)` is short for `read().load(path)`."""
         return StageReader(cls)
+
+
+class DeviceMixin:
+    """Mixin for the stages that hold a `TrainedModel`."""
+
+    trained: TrainedModel
+
+    def setDevice(self, value: Device) -> Self:
+        """Choose where this model scores, and return it. A saved model does not keep the choice.
+
+        Args:
+            value: A device of `TrainedModel.with_device`, such as "cuda".
+        """
+        self.trained = self.trained.with_device(value)
+        return self
 
 
 class NetworkEstimator(NetworkParams, FitParams, SetParamsMixin, StagePersistenceMixin):
@@ -104,7 +120,7 @@ class NetworkEstimator(NetworkParams, FitParams, SetParamsMixin, StagePersistenc
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NetworkModel(NetworkParams, StagePersistenceMixin):
+class NetworkModel(NetworkParams, DeviceMixin, StagePersistenceMixin):
     """Base class of the fitted classification and regression models.
 
     Attributes:

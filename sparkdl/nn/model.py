@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._base.device_jobs import ScoringOptions, find_scoring_device
 from sparkdl._base.devices import AssignedDevice, Device, find_device
 from sparkdl._base.fields import check_choice
 from sparkdl._base.inputs import Inputs, concatenate_padded
@@ -90,6 +91,7 @@ class Model:
             With "auto", they do so on processors with AMX.
         device: With "cuda" or "torch:cpu", the passes run in PyTorch, except in a process that has no such device.
             Arguments and results remain NumPy arrays.
+        scoring: Set by `TrainedModel.with_device`, after which a process without the device raises an error.
 
     Raises:
         ValueError: If the network does not accept `in_shape` or its output does not suit the loss.
@@ -109,6 +111,7 @@ class Model:
     constants: FrozenParameters | None = None
     precision: Precision = field(default="float32", kw_only=True)
     device: Device = field(default="cpu", kw_only=True, compare=False, repr=False)
+    scoring: ScoringOptions | None = field(default=None, kw_only=True, compare=False, repr=False)
     _check_raw_inputs: RawInputCheck | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -161,14 +164,24 @@ class Model:
 
         if assigned.name not in self._device_models:
             self._device_models.setdefault(assigned.name, DeviceModel(assigned.name))
+        self._device_models[assigned.name].share = assigned.share
         return self._device_models[assigned.name]
 
     @cached_property
     def _device_models(self) -> _DeviceModels:
         return _DeviceModels()
 
+    def find_device(self) -> AssignedDevice | None:
+        """Return the device of this process or task, or None if the model computes with NumPy.
+
+        :meta private:
+        """
+        if self.device == "cpu":
+            return None
+        return find_device(self.device) if self.scoring is None else find_scoring_device(self.device, self.scoring)
+
     def _find_device_model(self) -> DeviceModel | None:
-        assigned = None if self.device == "cpu" else find_device(self.device)
+        assigned = self.find_device()
         return None if assigned is None else self.open_on_device(assigned)
 
     def with_resized_embeddings(self, rows: Mapping[str, int]) -> Model:

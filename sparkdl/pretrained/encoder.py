@@ -18,6 +18,17 @@ from safetensors.numpy import save
 
 from sparkdl import nn
 from sparkdl._base.counting import RowCounter, add_rows, show_count
+from sparkdl._base.device_jobs import (
+    ScoringOptions,
+    check_device,
+    choose_local_device,
+    count_cores,
+    count_device_rows,
+    find_scoring_device,
+    map_ahead,
+    map_on_cores,
+)
+from sparkdl._base.devices import Device
 from sparkdl._base.fields import check_choice
 from sparkdl._base.lazy import LazyRegistry
 from sparkdl._base.logs import inform, question
@@ -31,6 +42,8 @@ from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.layers.speech import SpeechDecoder
+from sparkdl.nn.layout import FrozenParameters
+from sparkdl.nn.param_tree import iter_parameters
 from sparkdl.nn.preparation import Preparation
 from sparkdl.nn.search import Search
 from sparkdl.nn.small_jobs import SMALL_REQUEST_WORK, count_small_rows
@@ -81,6 +94,8 @@ BATCH_RECORDINGS = 64
 CHARS_PER_TOKEN = 4
 COUNTED_ROWS = 256  # most rows between two updates of the progress
 BATCH_PIXELS = 8 * 224 * 224
+DEVICE_BATCH_PIXELS = 64 * 224 * 224
+TYPICAL_TOKENS = 40
 CHUNKERS = LazyRegistry[Any]({"frames": "sparkdl.api.inference.chunks:create_chunker"})
 
 
@@ -97,6 +112,7 @@ class Encoder:
         weights: The network's parameters by name. Change them only through `with_weights`.
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
         precision: The precision of the matrix products. A model that contains the encoder sets this value.
+        device: Where the network runs. See `with_device`.
         head: "texts", "words", "images" or "sounds" if the network is a transformers classifier of such inputs without
             its last layer. It is "answers" for a language model or a transcriber.
         output_layer: The classifier's last layer, if the checkpoint has one. It is not stored.
@@ -110,6 +126,8 @@ class Encoder:
     weights: Mapping[str, Any] = field(default_factory=dict, repr=False)
     pooler: Mapping[str, Array] = field(default_factory=dict, repr=False)
     precision: Precision = field(default="float32", kw_only=True, repr=False)
+    device: Device = field(default="cpu", kw_only=True, repr=False)
+    _scoring: ScoringOptions = field(default=ScoringOptions(), kw_only=True, repr=False)
     head: str = field(default="", kw_only=True, repr=False)
     output_layer: heads.OutputLayer | None = field(default=None, kw_only=True, repr=False)
     # The original of a quantized model's frozen encoder. It is neither saved nor sent to executors.
@@ -211,8 +229,35 @@ class Encoder:
         body, weights = fuse_sublayers(self.net.body, tree["body"])
         return replace(self.net, body=body), {"body": weights}
 
+    @cached_property
+    def _device_model(self) -> nn.Model:
+        """The network with frozen weights, which stay on a device."""
+        net, tree = self._network
+        named = {"/".join(path): value for path, value, _ in iter_parameters(tree)}
+        weights = FrozenParameters({name: named[name] for name in net.declare_params(self.in_shape)}, copy=False)
+        return nn.Model(net, nn.MSE(), self.in_shape, weights, precision=self.precision, scoring=self._scoring)
+
+    @property
+    def device_cores(self) -> int:
+        """The cores that prepare inputs if this process scores on a device, and otherwise 0.
+
+        :meta private:
+        """
+        return count_cores() if find_scoring_device(self.device, self._scoring._replace(is_required=False)) else 0
+
+    def with_device(self, device: Device) -> Encoder:
+        """Choose where `encode` runs, as `TrainedModel.with_device` does for a model.
+
+        Args:
+            device: "cuda", "cpu", "auto" or "torch:cpu".
+
+        Returns:
+            A new encoder with the same weights.
+        """
+        return replace(self, device=check_device("with_device", device))
+
     def __getstate__(self) -> dict[str, Any]:
-        local = ("_packed_weights", "_preparation", "_network", "_exact")
+        local = ("_packed_weights", "_preparation", "_network", "_exact", "_device_model")
         return {name: value for name, value in vars(self).items() if name not in local}
 
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
@@ -235,7 +280,8 @@ class Encoder:
         column = _select_single_column(values)
         counter = RowCounter("embedding", operator.length_hint(column))
         with show_count(counter, uses_stderr=True), use_numpy_if(self._is_small_job(column)):
-            return self._embed_values(value.as_py() if hasattr(value, "as_py") else value for value in column)
+            remaining = (value.as_py() if hasattr(value, "as_py") else value for value in column)
+            return self._embed_values(remaining, self._choose_device(counter.total))
 
     def chunk(self, data: Any, column: str, *, overlap: int = 0, max_length: int = 0, prefix: str = "") -> Any:
         """Split long texts into windows that the encoder reads without truncation, as `TrainedModel.chunk` does.
@@ -274,21 +320,36 @@ class Encoder:
         operations = self.net.estimate_cost(self.in_shape).work / self.in_shape[0]
         return count_small_rows(operations, [self.weights], SMALL_REQUEST_WORK)
 
-    def _embed_values(self, remaining: Iterator[Any]) -> Array:
-        chunks, truncated = [np.empty((0, self.dim), np.float32)], 0
-        while batch := list(itertools.islice(remaining, self._rows_per_batch)):
-            if isinstance(self.processor, Tokenizer):
-                tokens = self.processor.tokenize(batch)
-                truncated += int(tokens.truncated.sum())
-                chunks.append(self.embed_preprocessed(tokens.to_padded_matrix()))
-            elif isinstance(self.processor, AudioProcessor):
-                chunks.append(embed_recordings(self.processor, self.embed_preprocessed, self.dim, batch))
-            else:
-                chunks.append(self.embed_preprocessed(self.processor(batch)))
-                chunks[-1][[image is None for image in batch]] = 0
-        if truncated:
-            inform(log, "%d of %d texts were truncated to %d tokens", truncated, sum(map(len, chunks)), *self.in_shape)
-        return np.concatenate(chunks)
+    def _choose_device(self, rows: int) -> Device:
+        if self.device != "auto":
+            return self.device
+        share = TYPICAL_TOKENS / self.in_shape[0] if self.modality == "text" else 1
+        return choose_local_device(rows >= count_device_rows(share * self.net.estimate_cost(self.in_shape).work))
+
+    def _embed_values(self, remaining: Iterator[Any], device: Device) -> Array:
+        size = self._rows_per_batch
+        if device != "cpu" and self.modality == "image":
+            size = max(1, DEVICE_BATCH_PIXELS // self.in_shape[0] ** 2)
+        batches = iter(lambda: list(itertools.islice(remaining, size)), [])
+        embed = self._embed_batch
+        results = list(map(embed, batches) if device == "cpu" else map_ahead(embed, batches, device))
+        y = np.concatenate([np.empty((0, self.dim), np.float32), *(vectors for vectors, _ in results)])
+        if truncated := sum(count for _, count in results):
+            inform(log, "%d of %d texts were truncated to %d tokens", truncated, len(y), *self.in_shape)
+        return y
+
+    def _embed_batch(self, batch: list[Any]) -> tuple[Array, int]:
+        """Return the embeddings, and the number of truncated texts."""
+        processor = self.processor
+        if isinstance(processor, Tokenizer):
+            tokens = processor.tokenize(batch, cores=self.device_cores)
+            return self.embed_preprocessed(tokens.to_padded_matrix()), int(tokens.truncated.sum())
+        if isinstance(processor, AudioProcessor):
+            return embed_recordings(processor, self.embed_preprocessed, self.dim, batch), 0
+        x = np.concatenate(map_on_cores(processor, [[v] for v in batch])) if self.device_cores else processor(batch)
+        y = self.embed_preprocessed(x)
+        y[[image is None for image in batch]] = 0
+        return y, 0
 
     def embed_preprocessed(self, x: Array) -> Array:
         """Run the network on inputs that are already preprocessed.
@@ -299,6 +360,13 @@ class Encoder:
         Returns:
             A float32 array (N, dim).
         """
+        if len(x) and (assigned := find_scoring_device(self.device, self._scoring)) is not None:
+            if self.modality == "text":
+                x = np.pad(x, ((0, 0), (0, max(0, self.in_shape[0] - x.shape[1]))))
+            model = self._device_model
+            y = model.open_on_device(assigned).predict_raw(model, np.empty(0, np.float32), x)
+            add_rows(len(x))
+            return y
         _, tree = self._network
         y, step = np.empty((len(x), self.dim), np.float32), min(self._rows_per_batch, COUNTED_ROWS)
         with (
@@ -349,7 +417,7 @@ class Encoder:
 
         :meta private:
         """
-        return self if self._exact is None else replace(self._exact, precision=self.precision)
+        return self if self._exact is None else replace(self._exact, precision=self.precision, device=self.device)
 
     def with_weights(self, weights: Mapping[str, Array]) -> Encoder:
         """Replace the weights with fine-tuned ones.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import itertools
+import os
 from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
@@ -123,11 +125,12 @@ class Tokenizer(SharedDefinition):
             )
         return len(encoding.ids) - int(sum(encoding.special_tokens_mask[-1:]))
 
-    def tokenize(self, texts: Iterable[str | None]) -> Tokens:
+    def tokenize(self, texts: Iterable[str | None], *, cores: int = 1) -> Tokens:
         """Convert texts to token IDs, ignoring surrounding whitespace.
 
         Args:
             texts: Strings, with None for missing values.
+            cores: With more than one, the library's threads share the work. The first such call sets their number.
 
         Returns:
             The IDs of all texts concatenated into one array, each text's token count, and a mask of the truncated
@@ -139,18 +142,24 @@ class Tokenizer(SharedDefinition):
         """
         tokenizer = self._backend
         max_chars = MAX_CHARS_PER_TOKEN * self.max_length
-        ids, lengths, truncated = list[int](), list[int](), list[bool]()
-        for value in texts:  # one by one, since encode_batch would use the cores of other Spark tasks
-            if not isinstance(value, str | None):
-                raise DataError(f"A text encoder takes strings or None; got {type(value).__name__}.")
-            text = (value or "").strip()
-            kept = self.prompt + (text[:max_chars] if self.truncation_side == "right" else text[-max_chars:])
-            encoding = tokenizer.encode(kept.lower() if self.lowercase else kept)
-            row = encoding.ids if text else []
-            ids += row
-            lengths.append(len(row))
+        values = list(texts)
+        for kind in set(map(type, values)):
+            if not issubclass(kind, str | None):
+                raise DataError(f"A text encoder takes strings or None; got {kind.__name__}.")
+        whole = [(value or "").strip() for value in values]
+        part = slice(max_chars) if self.truncation_side == "right" else slice(-max_chars, None)
+        kept = [self.prompt + text[part] for text in whole]
+        kept = list(map(str.lower, kept)) if self.lowercase else kept
+        if cores > 1:  # by default, the library would also use the cores of other Spark tasks
+            os.environ.setdefault("RAYON_NUM_THREADS", str(cores))
+        encodings = tokenizer.encode_batch_fast(kept) if cores > 1 else map(tokenizer.encode, kept)
+        rows, truncated = list[list[int]](), list[bool]()
+        for text, encoding in zip(whole, encodings, strict=True):
+            rows.append(encoding.ids if text else [])
             truncated.append(len(text) > max_chars or bool(encoding.overflowing))
-        return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
+        lengths = np.fromiter(map(len, rows), np.int64, len(rows))
+        ids = np.fromiter(itertools.chain.from_iterable(rows), np.int32, lengths.sum())
+        return Tokens(ids + 1, lengths, np.array(truncated, bool))
 
     def encode_whole(self, text: str, *, add_special_tokens: bool = True) -> Any:
         """Return the `tokenizers.Encoding` of a text as it is, without the prompt and without truncation.

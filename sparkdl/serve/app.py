@@ -67,6 +67,7 @@ class ScoringApp:
         self._executor = executor
         self._limits = limits
         self._token = token
+        self._has_lost_gpu = False
         self._metrics = ServerMetrics(board)
 
     def build(self) -> Starlette:
@@ -84,7 +85,7 @@ class ScoringApp:
 
     def _answer_probe(self, body: str) -> Response:
         state = self._models.state
-        status = HTTPStatus.SERVICE_UNAVAILABLE if state.is_withdrawn else HTTPStatus.OK
+        status = HTTPStatus.SERVICE_UNAVAILABLE if state.is_withdrawn or self._has_lost_gpu else HTTPStatus.OK
         return Response(body, status, {VERSION_HEADER: state.version}, JSON)
 
     async def _version(self, request: Request) -> Response:
@@ -108,8 +109,9 @@ class ScoringApp:
                 response.headers["Connection"] = "close"
         except (DataError, ConfigError) as e:
             response = self._build_error(HTTPStatus.BAD_REQUEST, redact_text(str(e)))
-        except Exception:
+        except Exception as e:
             log.exception("a request failed")
+            self._has_lost_gpu |= "CUDA error" in str(e)  # only a new process can use it again
             response = self._build_error(HTTPStatus.INTERNAL_SERVER_ERROR, "Scoring failed. See the server's log.")
         self._metrics.count_request(response.status_code, time.perf_counter() - started)
         return response

@@ -6,9 +6,12 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.device_jobs import fix_weights
+from sparkdl._base.devices import Device, DeviceSlot
 from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel
 from sparkdl.errors import DataError
@@ -42,6 +45,7 @@ class ModelFollower:
         board: The records of the server's workers.
         hold_s: How long a request counts as recent. With 0, no version is held back.
         allows_omitted: Whether a column that every row of a request omits has a missing value.
+        device: Where the versions score, or None for the default. The workers divide the host's GPUs.
 
     Attributes:
         current: The version that answers requests.
@@ -56,7 +60,9 @@ class ModelFollower:
         board: Board | None = None,
         hold_s: float = 60.0,
         allows_omitted: bool = False,
+        device: Device | None = None,
     ) -> None:
+        self._device = device
         self._allows_omitted = allows_omitted
         self._load = load
         self._read_standing = read_standing
@@ -147,6 +153,11 @@ class ModelFollower:
         return "", ""
 
     def _prepare(self, version: str, model: TrainedModel) -> LoadedModel:
+        model = model.with_device(self._device) if self._device else model
+        if (scoring := model.model.scoring) is not None:
+            slot = DeviceSlot(self._board.rank, len(self._board.records))
+            model = replace(model, model=replace(model.model, scoring=scoring._replace(slot=slot)))
+        fix_weights(model.params)
         loaded = load_version(version, model, allows_omitted=self._allows_omitted)
         loaded.warm_up()
         return loaded

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -249,6 +250,7 @@ class LoadedModel:
     def warm_up(self) -> None:
         """Load the kernels and fill the caches that the first request would otherwise wait for."""
         model = self.model
+        self._scorer.choose_device(sys.maxsize)  # starts CUDA, after which "auto" uses it for all but single rows
         one_row = replace(model.data, train_counts=(1,))
         x, _ = self.task.draw_examples(np.random.default_rng(0), model.model, one_row)
         x = x if x.dtype.hasobject else x.astype(model.params.dtype)

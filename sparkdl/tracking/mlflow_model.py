@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import logging
+import os
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.credentials import redact_text
+from sparkdl._base.device_jobs import check_device
 from sparkdl._base.logs import inform
 from sparkdl.api.custom_code import list_model_classes
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
@@ -38,6 +40,7 @@ SCORING_REQUIREMENTS = (
 )  # fmt: skip
 UNITY_CATALOG = "databricks-uc"
 IMAGE_PATHS = "image_paths"  # the key of `model_config` that lets requests name files
+DEVICE = "device"  # likewise for `with_device`; MLflow ignores a key that was not logged
 
 
 def create_client(uri: str | None, config_key: str, registered_model_name: str | None = None) -> Any:
@@ -166,7 +169,7 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
         signature=build_signature(model),
         mlflow_model=Model(run_id=run_id, model_id=model_id),
         pip_requirements=list(_pin_requirements(model)),
-        model_config={IMAGE_PATHS: False} if list_image_columns(None, model.data) else None,
+        model_config={DEVICE: ""} | ({IMAGE_PATHS: False} if list_image_columns(None, model.data) else {}),
     )
     return packaged
 
@@ -216,4 +219,8 @@ def _load_pyfunc(path: str, model_config: Mapping[str, Any] | None = None) -> Ml
         importlib.import_module(module)
     enable_csv_requests()
     enable_vector_arguments()
-    return MlflowModel(load(path), opens_paths=(model_config or {}).get(IMAGE_PATHS) is True)
+    config = model_config or {}
+    model = load(path)
+    if device := config.get(DEVICE) or os.environ.get("SPARKDL_DEVICE"):
+        model = model.with_device(check_device("model_config", device))
+    return MlflowModel(model, opens_paths=config.get(IMAGE_PATHS) is True)

@@ -255,10 +255,10 @@ class FitSpec:
         if self.training.device == "auto":  # until the planner chooses GPUs
             object.__setattr__(self, "training", replace(self.training, device="cpu"))
         if (self.model.precision, self.model.device) != (self.training.precision, self.training.device):
-            model = replace(self.model, precision=self.training.precision, device=self.training.device)
+            model = replace(self.model, precision=self.training.precision, device=self.training.device, scoring=None)
             object.__setattr__(self, "model", model)
         if (teacher := self.teacher) is not None and teacher.model.device != self.model.device:
-            teacher = replace(teacher, model=replace(teacher.model, device=self.model.device))
+            teacher = replace(teacher, model=replace(teacher.model, device=self.model.device, scoring=None))
             object.__setattr__(self, "teacher", teacher)
         if getattr(self.model.loss, "is_sum", False):
             object.__setattr__(self, "divisor", Divisor(minibatches=self.training.accumulate))

@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 import pyspark
 from pyspark import TaskContext
 from pyspark.sql import SparkSession
@@ -54,6 +55,25 @@ class Witness(nn.Layer):
         return dy
 
 
+@dataclass(frozen=True)
+class ScoringWitness(nn.Layer):
+    """Like `Witness`, for the passes of a task that PyTorch runs."""
+
+    path: str
+
+    def out_shape(self, in_shape):
+        return in_shape
+
+    def forward(self, p, x, ctx):
+        if TaskContext.get() and not sys.modules["torch"].is_grad_enabled():
+            with open(self.path, "a") as file:
+                file.write(json.dumps(describe_task()) + "\n")
+        return x, None
+
+    def backward(self, p, cache, dy, g, ctx):
+        return dy
+
+
 def fit(rows, path, *, epochs=1, device="torch:cpu", callbacks=(), **options):
     training = {"epochs": epochs, "batch_size": 32, "dtype": "float64", "dashboard": False}
     options |= {"training": training, "device": device, "callbacks": [sparkdl.Progress(quiet=True), *callbacks]}
@@ -78,6 +98,33 @@ def reuse_workers(rows, folder):
         assert len(tasks) < 400
         tasks += create_backend(rows).run_tasks(describe_task, 7)
     return tasks
+
+
+def score_rows(rows, folder):
+    """Score through each interface on Spark, with a layer that records the device of every pass in a task."""
+    net = [ScoringWitness(str(folder / "scored")), nn.Dense(3)]
+    model = sparkdl.fit(rows.toArrow(), net, SPEC, training={"epochs": 1, "dashboard": False}, workers=1)
+    moved = model.with_device("torch:cpu")
+    rows = rows.repartition(4)
+
+    def collect(scored, column="probability"):
+        return [list(row[column]) for row in sorted(scored.collect(), key=lambda row: row["features"])]
+
+    function = moved.predict_udf("probability")
+    results = {
+        "expected": model.predict(np.array(collect(rows, "features"))).tolist(),
+        "transform": collect(moved.transform(rows)),
+        "function": collect(rows.withColumn("probability", function("features"))),
+        "stage": collect(model.to_stage().setDevice("torch:cpu").transform(rows)),
+        "losses": [model.evaluate(rows.toArrow())["loss"], moved.evaluate(rows)["loss"]],
+        "passes": [json.loads(line) for line in (folder / "scored").read_text().splitlines()],
+    }
+    unusable = model.with_device("cuda").transform(rows)  # the driver has no GPU either
+    try:
+        unusable.collect()
+    except Exception as error:
+        results["error"] = str(error)
+    return results
 
 
 def ask_for_cuda(rows, folder):

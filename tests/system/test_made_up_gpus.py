@@ -12,9 +12,8 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def seen(tmp_path_factory):
-    return app.submit(
-        tmp_path_factory.mktemp("gpus"), [app.train_under_each_job_type, app.reuse_workers, app.ask_for_cuda]
-    )
+    scenarios = [app.train_under_each_job_type, app.reuse_workers, app.ask_for_cuda, app.score_rows]
+    return app.submit(tmp_path_factory.mktemp("gpus"), scenarios)
 
 
 def assert_one_gpu_per_rank(fit):
@@ -39,6 +38,19 @@ def test_a_reused_worker_follows_the_address_of_each_task(seen):
 
 def test_an_executor_that_cannot_use_its_gpu_says_why(seen):
     assert 'device = "cuda" cannot be used' in seen["ask_for_cuda"]
+
+
+@pytest.mark.parametrize("interface", ["transform", "function", "stage"])
+def test_tasks_score_on_their_device(seen, interface):
+    scored = seen["score_rows"]
+    np.testing.assert_allclose(scored[interface], scored["expected"], atol=1e-5)
+    assert scored["losses"][1] == pytest.approx(scored["losses"][0], rel=1e-4)
+    assert {each["address"] for each in scored["passes"]} == set(app.ADDRESSES)
+    assert all([each["address"]] == each["assigned"] for each in scored["passes"])
+
+
+def test_a_task_that_cannot_score_on_its_gpu_fails(seen):
+    assert 'device = "cuda" cannot be used' in seen["score_rows"]["error"]
 
 
 def test_connect_gives_each_rank_a_whole_gpu(tmp_path):

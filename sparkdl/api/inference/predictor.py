@@ -12,9 +12,10 @@ import numpy as np
 from sparkdl._base.inputs import concatenate_padded
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.inputs import convert_prediction_input
+from sparkdl.api.inference.placement import read_ahead
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.inference.single_row import RowEncoder
-from sparkdl.api.inference.small_files import find_request_limit, find_row_limit, read_ahead
+from sparkdl.api.inference.small_files import find_request_limit, find_row_limit
 from sparkdl.compiled.dispatch import iterate_with_numpy, use_numpy_if
 from sparkdl.nn.losses.graph import has_choices
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NoReturn, Self
 
@@ -11,13 +12,16 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Label
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
-from sparkdl.errors import ConfigError, InvalidRowError, InvalidValueError, require_package, reraise_as
+from sparkdl.errors import ConfigError, InvalidRowError, InvalidValueError, SparkdlError, require_package, reraise_as
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.layer import Params
 from sparkdl.nn.operators.registry import Run
 from sparkdl.train.step.threads import get_worker_core_count
 
 DTYPES = {"float": "float32", "double": "float64", "string": "object"}  # the other names are those of NumPy
+CUDA = "CUDAExecutionProvider"
+OUT_OF_MEMORY = re.compile(r"Failed to allocate memory|out of memory|ALLOC_FAILED")
+DEVICE_FAILURE = re.compile(r"CU(DA|DNN|BLAS) (failure|error)")
 FILE = "onnx_file"  # the name of the stored tensor that holds the file
 
 
@@ -41,7 +45,15 @@ class RuntimeGraph(OperatorGraph):
     groups_by_length: bool = True
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in super().__getstate__().items() if name != "_session"}
+        return {name: value for name, value in super().__getstate__().items() if name not in ("_session", "_on_gpus")}
+
+    def for_gpu(self, index: int) -> RuntimeGraph:
+        """Return the graph whose session runs on a GPU."""
+        copies: dict[int, RuntimeGraph] = vars(self).setdefault("_on_gpus", {})
+        if index not in copies:
+            copies[index] = replace(self).with_arrays(self.to_tensors())
+            vars(copies[index])["_gpu"] = index
+        return copies[index]
 
     def with_arrays(self, arrays: Mapping[str, Array]) -> Self:
         """Attach the contents of the ONNX file, in place. They are stored as an array, outside the network's JSON."""
@@ -70,8 +82,18 @@ class RuntimeGraph(OperatorGraph):
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = get_worker_core_count()
         options.log_severity_level = 4  # errors are raised anyway
+        gpu = vars(self).get("_gpu")
+        has_cuda = gpu is not None and CUDA in onnxruntime.get_available_providers()
+        providers = [*[(CUDA, {"device_id": gpu, "use_tf32": 0})] * has_cuda, "CPUExecutionProvider"]
         with reraise_as(InvalidValueError, "ONNX Runtime cannot load the file", Exception):
-            return onnxruntime.InferenceSession(vars(self)["_file"].tobytes(), options, ["CPUExecutionProvider"])
+            session = onnxruntime.InferenceSession(vars(self)["_file"].tobytes(), options, providers)
+        if gpu is not None and CUDA not in session.get_providers():
+            raise ConfigError(
+                f"This model runs on ONNX Runtime, which needs its {CUDA} on a GPU; got {session.get_providers()}. "
+                'Install onnxruntime-gpu for this version of CUDA instead of onnxruntime, or call with_device("cpu").'
+            )
+        session.disable_fallback()
+        return session
 
     def run(self, inputs: Sequence[Array], batch_size: int) -> list[Array]:
         """Compute the outputs (N, ...) of N > 0 rows in batches of `batch_size`, padding the last with copies."""
@@ -92,8 +114,15 @@ class RuntimeGraph(OperatorGraph):
             feed[name] = x.astype(DTYPES.get(types[name], types[name]), order="C", copy=False)
             if feed[name].dtype.kind in "iu" and (is_changed := feed[name] != x).any():
                 raise InvalidRowError(f"The input {name!r} takes {types[name]}; got {x[is_changed][0]}.")
-        with reraise_as(InvalidRowError, "ONNX Runtime cannot score a row", Exception):  # it has no common base class
-            outputs = list(map(np.asarray, self._session.run([y.name for y in self.outputs], feed)))
+        try:
+            with reraise_as(InvalidRowError, "ONNX Runtime cannot score a row", Exception):  # it has no base class
+                outputs = list(map(np.asarray, self._session.run([y.name for y in self.outputs], feed)))
+        except InvalidRowError as error:
+            if "_gpu" in vars(self) and OUT_OF_MEMORY.search(str(error)):
+                raise MemoryError(str(error)) from error
+            if DEVICE_FAILURE.search(str(error)):  # which must not pass for a row to skip
+                raise SparkdlError(f"CUDA error in ONNX Runtime: {error.__cause__}") from error
+            raise
         if len(inputs[0]) == 1:  # the batch axis may then be anywhere, or absent
             return [y[None] if 1 not in y.shape else y.squeeze(y.shape.index(1))[None] for y in outputs]
         return outputs

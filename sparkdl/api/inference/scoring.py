@@ -10,23 +10,27 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._base.device_jobs import bind_to_job, choose_local_device, count_device_rows, map_ahead
+from sparkdl._base.devices import Device, has_gpu_driver
 from sparkdl._base.inputs import Inputs, concatenate_padded
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl._base.versions import from_arrow_schema
+from sparkdl.api.inference.placement import place_model, read_ahead, weigh_row
 from sparkdl.api.inference.small_network import SmallNetwork
+from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import DataInfo, Number, Tensor, Text, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.io.normalize import find_present_values
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
 from sparkdl.data.row_cost import COPY, RowCost, estimate_row_cost
-from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, features_to_array, labeled_batch_to_arrays
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
@@ -53,6 +57,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 64 << 20  # network inputs and outputs that are processed at once
+GENERATED_ROWS = 16_384  # at once on a device, which is half idle while the last answers of each call end
+GENERATED_BYTES = 512 << 20
 BYTES_PER_OUTPUT = 32  # logit, probability and raw prediction, including their float64 copies
 DECODED_COLUMNS = ("prediction", "probability", "raw", "label", "flag", "spans")
 FEATURE_MAP = pa.map_(pa.string(), pa.float64())
@@ -70,6 +76,16 @@ class _Chunk(NamedTuple):
     valid: Array
     rows: pa.RecordBatch
     ends_batch: bool
+
+
+class _Part(NamedTuple):
+    """The rows of a chunk, with how they are read, the number of the first, and whether missing values are counted."""
+
+    rows: pa.RecordBatch
+    ends_batch: bool
+    packing: RowStorageSpec
+    first: int
+    counts_missing: bool
 
 
 class FeatureAttributionMethod(Protocol):
@@ -227,15 +243,20 @@ class Scorer:
         `start` is the number of the first row in error messages.
         """
         schema = self.arrow_schema
-        pending = []
-        for x, valid, rows, ends_batch in self._preprocess_in_chunks(batches, start):
+
+        def score(chunk: _Chunk) -> tuple[pa.StructArray, bool]:
+            x, valid, rows, ends_batch = chunk
             columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, rows, schema)
             if self.outputs.explainer is not None:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
                 unseen = _list_flagged_names_per_row(self.find_unseen_categories(x), len(x))
                 columns["unseen"] = _insert_nulls_for_invalid_rows(unseen, valid)
-            pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
+            return pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)), ends_batch
+
+        pending = []
+        for scored, ends_batch in self._map_chunks(score, batches, start):
+            pending.append(scored)
             if split or ends_batch:
                 yield pa.concat_arrays(pending) if len(pending) > 1 else pending[0]
                 pending.clear()
@@ -318,12 +339,13 @@ class Scorer:
 
     def predict_steps(self, rows: Iterable[pa.RecordBatch]) -> Array:
         """Predict a tagger's probabilities, also for the rows that have more steps than the network."""
-        chunks = []
-        for x, valid, batch, _ in self._preprocess_in_chunks(rows):
+
+        def predict(chunk: _Chunk) -> Array:
+            x, valid, batch, _ = chunk
             y = self.predict_preprocessed(x, batch.filter(pa.array(valid)))
-            y = self._bind_decoder(batch, valid).complete_predictions(y)
-            chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
-            chunks[-1][valid] = y
+            return _insert_nan_for_invalid_rows(self._bind_decoder(batch, valid).complete_predictions(y), valid)
+
+        chunks = list(self._map_chunks(predict, rows))
         return concatenate_padded(chunks, np.nan) if chunks else self.predict(())
 
     def predict_decoded(self, x: Array) -> Array:
@@ -356,12 +378,15 @@ class Scorer:
         """Predict class labels, and keep the probabilities of only one chunk of rows at a time."""
         if isinstance(rows, np.ndarray) or not (self._decoder.reads_rows or self.samples_answers):
             return np.concatenate(list(map(self.decode_labels, self.apply_to_chunks(self._score_classes, rows))))
-        chunks = [np.empty(0, object)]
-        for x, valid, batch, _ in self._preprocess_in_chunks(self.number_copies(rows)):
-            chunks.append(np.full(len(valid), None))
+
+        def predict(chunk: _Chunk) -> Array:
+            x, valid, batch, _ = chunk
+            labels = np.full(len(valid), None)
             y = self.predict_preprocessed(x, batch.filter(pa.array(valid)))
-            chunks[-1][valid] = self._bind_decoder(batch, valid).decode_labels(y, self.outputs)
-        return np.concatenate(chunks)
+            labels[valid] = self._bind_decoder(batch, valid).decode_labels(y, self.outputs)
+            return labels
+
+        return np.concatenate([np.empty(0, object), *self._map_chunks(predict, self.number_copies(rows))])
 
     def _score_classes(self, x: Array) -> Array:
         """Return the class scores (N, K, ...) from which labels are chosen: probabilities, or a one-hot class."""
@@ -383,11 +408,11 @@ class Scorer:
         return self._apply_to_batches(function, rows)
 
     def _apply_to_batches(self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch]) -> Iterator[Array]:
+        def apply(chunk: _Chunk) -> Array:
+            return _insert_nan_for_invalid_rows(function(chunk.x), chunk.valid)
+
         chunk = None
-        for x, valid, _, _ in self._preprocess_in_chunks(rows, reports_cuts=True):
-            y = function(x)
-            chunk = np.full((len(valid), *y.shape[1:]), np.nan, y.dtype)
-            chunk[valid] = y
+        for chunk in self._map_chunks(apply, rows, reports_cuts=True):
             yield chunk
         if chunk is None:
             yield function(np.empty((0, *self.data.shape), self.params.dtype))
@@ -417,8 +442,8 @@ class Scorer:
             )
         x = _reshape_samples(x, self.data.shape)
         step = self.max_rows_per_chunk
-        starts = range(0, max(len(x), 1), step)
-        return (function(self.data.preprocess(x[start : start + step])) for start in starts)
+        parts = (x[start : start + step] for start in range(0, max(len(x), 1), step))
+        return self._map_on_device(lambda part: function(self.data.preprocess(part)), parts, self.choose_device(len(x)))
 
     @cached_property
     def _label_array(self) -> Array:
@@ -468,13 +493,72 @@ class Scorer:
                 masks[name] &= statistics.find_unseen(x, name)
         return masks
 
-    def _preprocess_in_chunks(
-        self, batches: Iterable[pa.RecordBatch], start: int = 0, *, reports_cuts: bool = False
-    ) -> Iterator[_Chunk]:
-        """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time."""
+    def place(self, data: Any, spark: Any = None) -> Scorer:
+        """Return the scorer for a job on the frame `data`, or on unknown rows of a Spark session. See `place_job`."""
+        model, info = place_model(self.model, self.data, self.row_cost, data, spark)
+        return self if model is self.model else replace(self, model=model, data=info)
+
+    @property
+    def _device_rows(self) -> float:
+        """The row count from which "auto" means a GPU, or 0 if the device is not "auto"."""
+        if self.model.device != "auto":
+            return 0
+        return count_device_rows(weigh_row(self.row_cost)) if has_gpu_driver() else math.inf
+
+    def choose_device(self, rows: float) -> Device:
+        """Return the device of a job with this many rows in this process."""
+        return choose_local_device(rows >= limit) if (limit := self._device_rows) else self.model.device
+
+    def _map_on_device[T, R](self, function: Callable[[T], R], items: Iterable[T], device: Device) -> Iterator[R]:
+        if device == "cpu":
+            return map(function, items)
+        retain_freed_memory(USUAL)
+        return map_ahead(inherit_kernels(function), items, device)
+
+    def _map_chunks[R](
+        self,
+        function: Callable[[_Chunk], R],
+        batches: Iterable[pa.RecordBatch],
+        start: int = 0,
+        *,
+        reports_cuts: bool = False,
+    ) -> Iterator[R]:
+        """Preprocess Arrow batches in memory-bounded chunks of rows, and yield the function's result for each.
+
+        For a device, threads work on several chunks at once. A language model gets those of a batch joined.
+        """
+        reports_cuts |= not self.bound_task.scores_in_windows(self.model.net)
+        is_small = True
+        if 0 < (limit := self._device_rows) < math.inf:
+            is_small, batches = read_ahead(batches, limit)
+        device = self.choose_device(0 if is_small else math.inf)
+        later = bind_to_job(function, device) if self._decoder.generates else None
+
+        def process(part: _Part) -> tuple[Any, int, Mapping[str, int], Mapping[str, int]]:
+            chunk, missing = self._preprocess(part, reports_cuts)
+            unseen = {name: int(mask.sum()) for name, mask in self.find_unseen_categories(chunk.x).items()}
+            return chunk if later else function(chunk), len(chunk.valid), unseen, missing
+
         unseen = Counter[str]()
         missing = Counter[str]()
-        reports_cuts |= not self.bound_task.scores_in_windows(self.model.net)
+        rows = 0
+        waiting: list[_Chunk] = []
+        for result, count, *found in self._map_on_device(process, self._list_parts(batches, start), device):
+            unseen.update(found[0])
+            missing.update(found[1])
+            rows += count
+            if later is None:
+                yield result
+                continue
+            waiting.append(result)
+            if device == "cpu" or result.ends_batch or _fill_a_device(waiting):
+                yield later(_join_chunks(waiting))
+                waiting.clear()
+        warn_of_empty_features(getattr(self.data.preprocess, "columns", ()), missing, rows)
+        if not self.outputs.unseen:  # otherwise the caller receives them as a column
+            log_unseen_categories(unseen, rows)
+
+    def _list_parts(self, batches: Iterable[pa.RecordBatch], start: int) -> Iterator[_Part]:
         rows = 0
         for given in batches:
             spec = self.data.scoring_spec
@@ -482,21 +566,22 @@ class Scorer:
             packing = self.data.match_training_column_types(resolve_column_storage(spec, batch.schema))
             check_ml_attributes(batch, self.data, spec.required_columns)
             for part, ends_batch in self._divide_batch(batch):
-                packed, valid = features_to_array(part, packing, start + rows, reports_cuts=reports_cuts)
-                if is_finished(self.data):  # which has never learned what a missing input means
-                    skip_blank = self.skips_blank_texts
-                    has_input = np.any([find_present_values(part[name], skip_blank) for name in spec.features], axis=0)
-                    packed = packed[has_input[valid]]
-                    valid = valid & has_input
-                x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
-                unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
-                if rows + batch.num_rows >= MIN_EMPTY_ROWS:  # spares single requests the time
-                    missing.update(count_missing_values(packing.features.table, packed))
-                rows += len(valid)
-                yield _Chunk(x, valid, part, ends_batch)
-        warn_of_empty_features(getattr(self.data.preprocess, "columns", ()), missing, rows)
-        if not self.outputs.unseen:  # otherwise the caller receives them as a column
-            log_unseen_categories(unseen, rows)
+                counts_missing = rows + batch.num_rows >= MIN_EMPTY_ROWS  # spares single requests the time
+                yield _Part(part, ends_batch, packing, start + rows, counts_missing)
+                rows += part.num_rows
+
+    def _preprocess(self, part: _Part, reports_cuts: bool) -> tuple[_Chunk, Mapping[str, int]]:
+        """Return the network inputs of some rows, and the number of missing values in each column."""
+        packed, valid = features_to_array(part.rows, part.packing, part.first, reports_cuts=reports_cuts)
+        if is_finished(self.data):  # which has never learned what a missing input means
+            skip_blank = self.skips_blank_texts
+            features = self.data.scoring_spec.features
+            has_input = np.any([find_present_values(part.rows[name], skip_blank) for name in features], axis=0)
+            packed = packed[has_input[valid]]
+            valid = valid & has_input
+        x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
+        missing = count_missing_values(part.packing.features.table, packed) if part.counts_missing else {}
+        return _Chunk(x, valid, part.rows, part.ends_batch), missing
 
     def _divide_batch(self, batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, bool]]:
         """Split a batch into chunks that can be scored at once. Yield each chunk and whether it is the last."""
@@ -513,6 +598,8 @@ class Scorer:
     def _run_network(self, x: Array) -> Array:
         """Return the raw outputs, with NaN for skipped rows that the network rejects. Bisection finds those rows."""
         try:
+            if self.model.find_device() is not None:
+                return self.model.predict_raw(self.params, x)
             if 0 < len(x) <= self._small_network.max_rows:
                 return self._small_network(x)
             return _get_thread_pool().compute_model_outputs(self.model, self.params, x, prepare=True)
@@ -578,6 +665,18 @@ class Scorer:
             )
         if not isinstance(k, int | np.integer) or k < 1:
             raise ConfigError(f"Top-k output needs an integer k >= 1; got {k!r}.")
+
+
+def _fill_a_device(chunks: list[_Chunk]) -> bool:
+    rows, size = sum(len(chunk.x) for chunk in chunks), sum(chunk.x.nbytes for chunk in chunks)
+    return rows >= GENERATED_ROWS or size >= GENERATED_BYTES
+
+
+def _join_chunks(chunks: list[_Chunk]) -> _Chunk:
+    if len(chunks) == 1:
+        return chunks[0]
+    x, valid, rows, ends_batch = zip(*chunks, strict=True)
+    return _Chunk(np.concatenate(x), np.concatenate(valid), pa.concat_batches(rows), ends_batch[-1])
 
 
 def log_unseen_categories(counts: dict[str, int], total_rows: int) -> None:
@@ -653,6 +752,12 @@ def _to_lists_without_padding(y: Array, is_filled: Array) -> pa.Array:
     """Convert predictions (N, T, ...) to flat lists of the positions in a mask (N, T)."""
     offsets = np.append(0, is_filled.sum(axis=1).cumsum() * math.prod(y.shape[2:])).astype(np.int32)
     return pa.ListArray.from_arrays(offsets, _to_arrow(y[is_filled], pa.float64()), type=DOUBLE_LIST)
+
+
+def _insert_nan_for_invalid_rows(y: Array, valid_mask: Array) -> Array:
+    filled = np.full((len(valid_mask), *y.shape[1:]), np.nan, y.dtype)
+    filled[valid_mask] = y
+    return filled
 
 
 def _insert_nulls_for_invalid_rows(column: pa.Array, valid_mask: Array) -> pa.Array:

@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterable, Iterator
-
-import pyarrow as pa
-
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.nn.small_jobs import count_small_rows
 from sparkdl.nn.table_scoring import MIN_ROWS, TableScorer
@@ -34,14 +29,3 @@ def find_request_limit(scorer: Scorer) -> float:
     Such a call may be one request of many, so the limit is 0 unless NumPy is nearly as fast for this network.
     """
     return min(MIN_ROWS, find_row_limit(scorer)) if TableScorer.match(scorer.model.net) else 0
-
-
-def read_ahead(batches: Iterable[pa.RecordBatch], limit: float) -> tuple[bool, Iterator[pa.RecordBatch]]:
-    """Read ahead up to `limit` rows. Return whether the batches have fewer, and an iterator over all batches."""
-    spare_rows = limit
-    batches = iter(batches)
-    ahead = []
-    while spare_rows > 0 and (batch := next(batches, None)) is not None:
-        ahead.append(batch)
-        spare_rows -= batch.num_rows
-    return spare_rows > 0, itertools.chain((ahead.pop(0) for _ in range(len(ahead))), batches)

@@ -17,9 +17,11 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
+from sparkdl._base.device_jobs import fix_weights
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
 from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings, report_unreadable_values
+from sparkdl.api.inference.placement import adapt_cost
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
@@ -94,14 +96,17 @@ def transform(
     if not outputs:
         return df
     report_unreadable_values(as_trained, scorer.data)
+    scorer = scorer.place(as_trained)
+    is_on_cpu = scorer.model.device == "cpu"
     inputs = df.columns
     df, sources = _add_source_columns(df, spec.required_columns, renamed)
     frozen = [encoder for encoder in scorer.data.encoders.values() if encoder.weights]
     has_int8 = any(isinstance(value, Int8Matrix) for value in scorer.model.layout.constants.values())
-    if scorer.model.precision == "float32" and not (has_int8 or any(encoder.is_quantized for encoder in frozen)):
+    is_quantized = has_int8 or any(encoder.is_quantized for encoder in frozen)
+    if is_on_cpu and scorer.model.precision == "float32" and not is_quantized:
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
-    cost = scorer.row_cost.rename(sources)
+    cost = adapt_cost(scorer.row_cost, scorer.model.device).rename(sources)
     plan = plan_input(df, list(sources.values()), spec.shape)
     is_small = is_left_to_size() and estimate_rows(plan) < find_row_limit(scorer)
     df = split_planned_rows(plan, cost) if split else df
@@ -246,13 +251,15 @@ def _rebuild_batch_from_udf_arguments(names: Sequence[str], groups: Groups, *col
 
 def _load_broadcast_scorer(broadcast: SharedValue[Scorer]) -> Scorer:
     try:
-        return broadcast.value
+        scorer = broadcast.value
     except ModuleNotFoundError as e:
         raise ConfigError(
             f"The model uses a custom layer or loss from the module {e.name}, which this executor cannot import. "
             f'Submit it with --py-files, or call spark.addArtifacts("{(e.name or "").partition(".")[0]}.py", '
             "pyfile=True) first."
         ) from None
+    fix_weights(scorer.params)
+    return scorer
 
 
 def _convert_array_to_ml_vector(column: Column) -> Column:

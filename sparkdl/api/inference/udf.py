@@ -38,7 +38,7 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
             raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
     families = {name.partition("_")[0] for name in wanted}  # such as "prediction" for "prediction_clicked"
     selected: dict[str, Any] = {name: name if name in families else "" for name in available if "_" not in name}
-    scorer = replace(scorer, outputs=OutputColumns(**selected))
+    scorer = replace(scorer.place(None, spark), outputs=OutputColumns(**selected))
     if scorer.row_cost.is_expensive:
         tasks = TEXT_WAVES * count_slots(spark)
         inform(

@@ -35,6 +35,7 @@ from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.tabular.kept_events import select_events, store_events
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
+from sparkdl.data.text.encoders import set_encoder_device
 from sparkdl.errors import ConfigError
 from sparkdl.storage.figures import save_figure
 
@@ -171,7 +172,7 @@ class Explainer:
                 suggestion = format_suggestion(name, features)
                 raise ConfigError(f"baseline names {name!r}, which is not a feature. {suggestion}")
         reference = _choose_typical_values(scorer.data, list(features)) | values
-        encoded = _encode_baseline_row(scorer.data, reference, values)
+        encoded = _encode_baseline_row(set_encoder_device(scorer.data, "cpu"), reference, values)  # on a driver too
         output = _find_explained_output_index(scorer, target)
         ranks = _draw_feature_permutations(len(features), permutations)
         return cls(features, encoded, output, ranks, reference, terms=None if values else terms)

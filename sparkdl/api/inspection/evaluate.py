@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from sparkdl._base.device_jobs import bind_to_job
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
@@ -101,6 +102,7 @@ def drop_null_rows(rows: Any, scorer: Scorer) -> Any:
 def _sum_over_examples(
     scorer: Scorer, data: Dataset, reducer: ShardReducer, max_size: int, workers: int, separates_copies: bool = False
 ) -> tuple[Array, int, DataInfo]:
+    scorer = scorer.place(data)
     info = scorer.data
     spec = info.evaluation_spec
     if scorer.model.loss.compared_rows:
@@ -177,7 +179,7 @@ def _evaluate_data_shard(
             yield x, y, w
 
     try:
-        sums = reducer(scorer, shard.part, read_batches())
+        sums = bind_to_job(functools.partial(reducer, scorer, shard.part), scorer.model.device)(read_batches())
     finally:
         reader.close()
     return PartialResult(np.zeros(0, scorer.params.dtype), np.concatenate([sums, counts]))

@@ -94,9 +94,21 @@ class Recommender:
 
     def search(self, queries: Array, owners: Array, excluded: Array, by_cosine: bool = False) -> Lists:
         """List the best candidates for queries (N, width), without the pairs of sorted `owners` and `excluded`."""
-        select = select_top_k if self.index is None else self.index.select_top_k
-        lists = select(queries, self._get_table(by_cosine), self.k, self._locate_pairs(owners, excluded))
+        pairs = self._locate_pairs(owners, excluded)
+        if self.index is None and (device := self.net.model.find_device()) is not None:
+            lists = Lists(*self._upload_table(by_cosine, device.name).select_top_k(queries, self.k, pairs))
+        else:
+            select = select_top_k if self.index is None else self.index.select_top_k
+            lists = select(queries, self._get_table(by_cosine), self.k, pairs)
         return lists._replace(items=self.candidates[lists.items])
+
+    def _upload_table(self, by_cosine: bool, device: str) -> Any:
+        from sparkdl.device.ranking import DeviceCatalog
+
+        uploaded = vars(self).setdefault("_uploaded", {})
+        if (by_cosine, device) not in uploaded:
+            uploaded[by_cosine, device] = DeviceCatalog(self._get_table(by_cosine), device)
+        return uploaded[by_cosine, device]
 
     def _get_table(self, by_cosine: bool) -> Array:
         return self._candidate_directions if by_cosine else self._candidate_embeddings

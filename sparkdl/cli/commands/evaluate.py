@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
-from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
+from sparkdl.cli._models import add_device_option, add_model_arguments, bind_to_files, move_model, open_model
 from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli.command import (
     add_allow_code_option,
@@ -66,6 +66,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--json", metavar="FILE", help="also write the results to this JSON file")
     add_overwrite_option(parser)
     add_reader_options(parser)
+    add_device_option(parser)
     add_allow_code_option(parser)
     add_master_option(parser)
     args = parser.parse_args(argv)
@@ -123,6 +124,7 @@ def _open_data(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: Spa
 
 
 def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, **origin: str) -> None:
+    model = move_model(model, args.device)
     metrics = model.evaluate(data)
     for name, text in origin.items():
         print(name, text)

@@ -34,7 +34,7 @@ from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._histories import predict_histories
 from sparkdl.cli._in_place import keep_input, replaces_input, require_other_file
 from sparkdl.cli._local_predictions import is_parquet_folder, needs_spark_to_write, write_local_predictions
-from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
+from sparkdl.cli._models import add_device_option, add_model_arguments, bind_to_files, move_model, open_model
 from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix, pin_job, select_output_columns
 from sparkdl.cli.command import (
     add_allow_code_option,
@@ -82,6 +82,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     add_key_value_option(parser, "--output-option", "writer option, such as compression=zstd")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
+    add_device_option(parser)
     add_allow_code_option(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
@@ -183,7 +184,7 @@ def _score_files(args: argparse.Namespace) -> str:
     if args.chunk and len(model.data.spec.features) == 1:
         model, _ = bind_columns(model, None, [args.chunk])
     model = bind_to_files(model, args, spark)
-    model = model.quantized() if args.int8 else model
+    model = move_model(model.quantized() if args.int8 else model, args.device)
     model = model.with_invalid_rows_allowed() if args.skip_invalid else model
     score = _score_histories if model.bound_task.reads_histories else _score_rows
     score(args, model, output, spark)
@@ -406,7 +407,7 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
     spark = start_session("sparkdl predict", args.master)
     registry = Registry.at(args.registry, args.name)
     outputs = {"top_k": args.top_k, "quantiles": args.quantiles or (), "mean": args.mean}
-    model = ServedModel(registry, args.int8, args.skip_invalid, version=args.version, **outputs)
+    model = ServedModel(registry, args.int8, args.skip_invalid, version=args.version, device=args.device, **outputs)
     future = None
     if args.future:
         from sparkdl.cli.predicting import read_with_training_schema

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 import sparkdl
 from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import resolve_output_filesystem
-from sparkdl.cli._models import add_model_arguments, open_model
+from sparkdl.cli._models import add_device_option, add_model_arguments, open_model
 from sparkdl.cli.command import (
     add_allow_code_option,
     create_parser,
@@ -87,6 +87,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--allow-omitted", action="store_true", help="read a column that all rows omit as missing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
+    add_device_option(parser)
     add_allow_code_option(parser)
     args = parser.parse_args(argv)
     if (args.model is None) == (args.registry is None) or (args.registry is None) != (args.name is None):
@@ -176,7 +177,7 @@ def _serve(
     import_allowed_modules(args.allow_code)
     request_log: RequestLog | None = None
     settings: Mapping[str, Any] = {}
-    follow = partial(ModelFollower, board=board, allows_omitted=args.allow_omitted)
+    follow = partial(ModelFollower, board=board, allows_omitted=args.allow_omitted, device=args.device)
     if args.registry is None:
         load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid, args.features))
         models = follow(load, hold_s=0)

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, cast
 
+from sparkdl._base.device_jobs import ScoringOptions
+from sparkdl._base.devices import Device
 from sparkdl._base.images import PixelRange
 from sparkdl._base.typing import Array
 from sparkdl.compiled.precision import Precision
@@ -158,6 +160,24 @@ def set_encoder_precision(info: DataInfo, precision: Precision) -> DataInfo:
         name: replace(each, precision=precision) for name, each in encoders.items() if each.precision != precision
     }
     return _attach_pretrained_encoders(info, changed)
+
+
+def set_encoder_device(
+    info: DataInfo, device: Device, options: ScoringOptions | None = None, *, only_frozen: bool = False
+) -> DataInfo:
+    """Return the dataset description with loaded encoders that score on this device, or without `options` on CPUs."""
+    wanted: Any = {"device": "cpu" if options is None else device, "_scoring": options or ScoringOptions()}
+    features = (f for f in list_pretrained_features(info) if f.kind.is_loaded and (f.kind.is_frozen or not only_frozen))
+    encoders = {f.column.name: f.kind.get_encoder() for f in features}
+    changed = {n: replace(each, **wanted) for n, each in encoders.items() if not wanted.items() <= vars(each).items()}
+    return _attach_pretrained_encoders(info, changed)
+
+
+def set_frozen_column_device(spec: DataSpec, device: Device, options: ScoringOptions) -> DataSpec:
+    """Return a spec whose frozen encoders, which must be loaded, embed on this device."""
+    frozen = {name: kind for name, kind in select_pretrained(spec.columns).items() if kind.is_frozen}
+    moved = {n: k.with_encoder(replace(k.get_encoder(), device=device, _scoring=options)) for n, k in frozen.items()}
+    return replace(spec, columns={**spec.columns, **moved})
 
 
 def quantize_frozen_encoders(info: DataInfo) -> DataInfo:

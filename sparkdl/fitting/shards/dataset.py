@@ -6,6 +6,7 @@ depend on the validation share.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -14,9 +15,12 @@ from typing import Any, cast
 
 from sparkdl._base import sources
 from sparkdl._base.counting import show_count
-from sparkdl._base.devices import uses_torch
-from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.device_jobs import ScoringOptions
+from sparkdl._base.devices import ASSIGN, Device, uses_torch
+from sparkdl._base.logs import inform
+from sparkdl._base.omissions import apply_defaults, is_omitted
 from sparkdl._base.sources import CHECKPOINT, STORED_MODEL, Decision
+from sparkdl.api.inference.placement import place_job
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.sources import broadcast, create_backend, select_splits
 from sparkdl.api.specs import expect_image_files
@@ -29,6 +33,7 @@ from sparkdl.data import Placement
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.row_cost import estimate_row_cost
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import reopen
@@ -41,7 +46,14 @@ from sparkdl.data.stats.time_split import (
     list_counted_columns,
 )
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.encoders import add_pixel_ranges, load_encoders, set_column_precision, set_encoder_precision
+from sparkdl.data.text.encoders import (
+    add_pixel_ranges,
+    load_encoders,
+    set_column_precision,
+    set_encoder_device,
+    set_encoder_precision,
+    set_frozen_column_device,
+)
 from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
@@ -63,6 +75,8 @@ from sparkdl.storage.lock import Lock
 from sparkdl.storage.upgrade import warn_of_obsolete_keys
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -243,6 +257,20 @@ def choose_inference(request: FitRequest) -> Inference:
     return limit_inference(supported, request.spec)
 
 
+def _place_frozen_encoders(request: FitRequest, spec: DataSpec) -> tuple[Device, ScoringOptions] | None:
+    """Return the device that embeds the frozen columns while the shards are written, or None for CPUs."""
+    training = request.settings.training
+    frozen = {name: kind.get_encoder() for name, kind in select_pretrained(spec.columns).items() if kind.is_frozen}
+    if training.device == "cpu" or not frozen:
+        return None
+    allows_float16 = is_omitted(training.precision) or training.precision == "auto"
+    options = ScoringOptions(allows_float16, is_required=False)  # the driver embeds samples, and may have no GPU
+    device, options = place_job(training.device, options, estimate_row_cost(spec, frozen, 0), request.data)
+    if device == "cpu" and training.device == "cuda":
+        inform(log, "frozen encoders run on CPUs, because the tasks that read the data get no GPU. %s", ASSIGN)
+    return None if device == "cpu" else (device, options)
+
+
 def open_examples(
     request: FitRequest,
     prepared: DataSpec,
@@ -264,6 +292,10 @@ def open_examples(
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
     loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
+    if placed := _place_frozen_encoders(request, loaded):
+        loaded = set_frozen_column_device(loaded, *placed)
+        start = replace(start, known=start.known and set_encoder_device(start.known, *placed, only_frozen=True))
+        encoding = encoding and set_encoder_device(encoding, *placed, only_frozen=True)
     spec = loaded.with_reading_of(prepared)
     fitted = choose_task(spec, None)
     labels = encoding.labels if encoding else start.merge_class_labels(request.classes)

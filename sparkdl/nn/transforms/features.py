@@ -32,6 +32,7 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     net = Sequential([body, Flatten()])
     frozen = FrozenParameters(constants, copy=False) or None
     extractor = Model(net, MSE(), model.in_shape, frozen, precision=model.precision)
+    extractor = replace(extractor, device=model.device, scoring=model.scoring)
     values = {prefix + name: view for name, view in model.layout.view_by_name(params).items()}
     return extractor, pack_parameters(extractor, values, params.dtype)
 

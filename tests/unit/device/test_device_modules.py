@@ -198,7 +198,7 @@ def test_a_loss_of_each_row_takes_sample_weights():
     assert_matches_numpy(*build({"y": H}, loss=loss), draw(6), draw(6, seed=1), np.arange(5.0))
 
 
-def test_a_graph_on_onnx_runtime_stays_on_the_host():
+def test_a_graph_on_onnx_runtime_does_not_replay_its_steps():
     from sparkdl.api.inference.runtime_graph import RuntimeGraph
 
-    assert find_lowering(RuntimeGraph) is None
+    assert find_lowering(RuntimeGraph) is not find_lowering(nn.OperatorGraph)

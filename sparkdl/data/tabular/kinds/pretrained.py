@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.device_jobs import map_on_cores
 from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.inputs import Input
 from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit
@@ -244,15 +246,17 @@ class Text(PretrainedKind):
         result = self._tokenize_or_embed(texts) if self.encoder else _serialize_normalized_words(texts, limit)
         if self.encoder and not self.max_length and np.any(result.truncated):
             halves = [texts[i][: len(texts[i]) // 2] for i in np.flatnonzero(result.truncated)]
-            if rows := int(self.get_tokenizer().tokenize(halves).truncated.sum()):
+            tokens = self.get_tokenizer().tokenize(halves, cores=self.get_encoder().device_cores)
+            if rows := int(tokens.truncated.sum()):
                 problems.truncated[HALVED.format(name)] += rows
         was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
         return result._replace(truncated=result.truncated | was_cut)
 
     def _tokenize_or_embed(self, texts: Sequence[str]) -> Payloads:
         encoder = self.get_encoder()
-        tokens = self.get_tokenizer().tokenize(texts)
-        ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
+        tokens = self.get_tokenizer().tokenize(texts, cores=encoder.device_cores)
+        joined = tokens.ids.astype(np.int32).tobytes()
+        ids = [joined[start:stop] for start, stop in itertools.pairwise([0, *(4 * tokens.lengths.cumsum()).tolist()])]
         if self.is_fine_tuned:
             return Payloads(ids, ids, tokens.truncated)
         vectors = encoder.embed_preprocessed(tokens.to_padded_matrix()).astype(np.float32)
@@ -316,15 +320,17 @@ class Image(PretrainedKind):
         sources = {}
         for start in range(0, len(values), self._batch_rows):
             pixels = {}
-            for row, value in enumerate(values.slice(start, self._batch_rows).to_pylist(), start):
+            given = values.slice(start, self._batch_rows).to_pylist()
+            decoded = map_on_cores(self._decode, given) if encoder.device_cores else map(self._decode, given)
+            for row, (value, outcome) in enumerate(zip(given, decoded, strict=True), start):
                 try:
-                    if (content := load_image_value(value)) is None:
+                    if isinstance(outcome, Exception):
+                        raise outcome
+                    if outcome is None:
                         continue
-                    is_file = isinstance(content, bytes)
-                    image: Any = content if is_file else spark_image_to_array(content)
-                    pixels[row] = self._processor([image])[0]
+                    identity, image, pixels[row] = outcome
                     check_pixel_range(image, self._processor.pixel_range, name, row, problems)
-                    identities[row] = content if is_file else content["data"]
+                    identities[row] = identity
                     sources[row] = image
                 except (DataError, TypeError, ValueError) as e:
                     cause = e.__cause__ if isinstance(e.__cause__, InvalidValueError) else e
@@ -335,6 +341,17 @@ class Image(PretrainedKind):
                 for row, result in zip(pixels, results, strict=True):
                     payloads[row] = result.tobytes()
         return Payloads(payloads, identities, sources=sources if self.is_fine_tuned else None)
+
+    def _decode(self, value: Any) -> tuple[bytes, Any, Array] | Exception | None:
+        """Return the bytes that identify an image, its source and its pixels, or the reason why it is invalid."""
+        try:
+            if (content := load_image_value(value)) is None:
+                return None
+            is_file = isinstance(content, bytes)
+            image: Any = content if is_file else spark_image_to_array(content)
+            return content if is_file else content["data"], image, self._processor([image])[0]
+        except (DataError, TypeError, ValueError) as e:
+            return e
 
     @property
     def crop_view(self) -> ImageView:
@@ -417,9 +434,16 @@ class PretrainedFeatureEncoder(Feature):
         return Input(self.column.name, tuple(self.shape))
 
     def encode(self, stored: Array) -> Array:
-        x = np.zeros((len(stored), self.input_spec.width), np.float32)
+        kind = self.kind
+        is_tuned = kind.is_fine_tuned and kind.is_loaded
+        keeps_bytes = is_tuned and kind.modality == "image" and kind.get_encoder().device_cores
+        x = np.zeros((len(stored), self.input_spec.width), np.uint8 if keeps_bytes else np.float32)
+        if is_tuned and type(kind) is Text and all(stored):
+            lengths = np.fromiter(map(len, stored), np.intp, len(stored)) // kind.token_bytes
+            x[np.arange(x.shape[1]) < lengths[:, None]] = kind.unpack_payload(b"".join(stored)) if len(x) else 0
+            return x
         for row, payload in zip(x, stored, strict=True):
-            values = self.kind.unpack_payload(payload)
+            values = kind.unpack_payload(payload)
             row[: len(values)] = values
         if self.mean is not None:
             present = stored.astype(bool)
