@@ -2,6 +2,7 @@
 
 import sparkdl.device.imported.graph
 import sparkdl.device.imported.loss
+import sparkdl.device.imported.runtime
 import sparkdl.device.layers.attention
 import sparkdl.device.layers.containers
 import sparkdl.device.layers.convolution

@@ -168,6 +168,7 @@ APPS_MAY_IMPORT = {"text": {"tabular"}}
 
 # The modules of `device` that other packages import, only in functions or for type checkers.
 ENTRY_POINTS_OF_DEVICE = {
+    "sparkdl/apps/recommendation/recommender.py": {"ranking"},
     "sparkdl/nn/model.py": {"host_calls"},
     "sparkdl/strategies/_local_steps.py": {"steps"},
     "sparkdl/strategies/averaging/_peers.py": {"steps"},
@@ -502,4 +503,4 @@ def count_private_attribute_reads() -> int:
 
 def test_private_attributes_cross_packages_no_more_often_than_before() -> None:
     """Lower this limit when the count falls, and never raise it."""
-    assert count_private_attribute_reads() <= 53
+    assert count_private_attribute_reads() <= 52
