@@ -29,6 +29,7 @@ from sparkdl.device.passes import MIN_BUCKET, HostRows, Stage, round_up, upload
 from sparkdl.device.runtime import hold_device, measure_memory, release_memory
 from sparkdl.device.transformer.attention import has_flash_kernel
 from sparkdl.device.transformer.blocks import get_head_size
+from sparkdl.device.transformer.models import _count_positions
 from sparkdl.errors import InvalidRowError, SparkdlError
 from sparkdl.nn.containers.sequential import Container, iter_layers
 from sparkdl.nn.layer import Ctx
@@ -67,11 +68,11 @@ class _Passes:
         with hold_device(device):
             if key not in self._stages:  # the first pass of a size records the host's work
                 self._stages[key], results = self._run(key, x, PackedValues.pack([], device), False)
-                return self._download(*results, rows)
+                return self._download(results, rows)
         stages = self._stages[key]
         packed = PackedValues.pack([stage(x, INFERENCE) for stage in stages or ()], device)
         with hold_device(device):
-            return self._download(*self._run(key, x, _upload_aside(packed, device), stages is not None)[1], rows)
+            return self._download(self._run(key, x, _upload_aside(packed, device), stages is not None)[1], rows)
 
     def _run(self, key: Any, x: Array, packed: PackedValues, is_staged: bool) -> Any:
         def run_pass(values: list[Any]) -> Outcome:
@@ -84,7 +85,8 @@ class _Passes:
 
         return self._graphs.run((self.network.product_dtype, key, is_staged), run_pass, packed)
 
-    def _download(self, z: Tensor, holds: Tensor, messages: list[str], _: Any, rows: int) -> Callable[[], Array]:
+    def _download(self, results: Any, rows: int) -> Callable[[], Array]:
+        z, holds, messages, _ = results
         done = torch.cuda.Event(blocking=True) if z.is_cuda else None
         z, holds = (each.to("cpu", non_blocking=True) for each in (z[:rows].contiguous(), holds))
         if done is not None:
@@ -135,6 +137,7 @@ class DeviceScorer:
 
     def predict(self, params: Array, x: Array) -> Array:
         """Return the raw outputs for at least one row. `params` must equal the scorer's parameters."""
+        x = x if x.dtype == np.uint8 else self._network.model.cast_input(x, params.dtype)
         with self._check_lock:
             if self._error is None and len(x) >= MIN_CHECKED_ROWS:
                 self._error = self._measure_float16(params, x[:: max(1, len(x) // CHECKED_ROWS)][:CHECKED_ROWS])
@@ -148,7 +151,13 @@ class DeviceScorer:
 
     def _measure_float16(self, params: Array, x: Array) -> float:
         """Return the largest error of the raw outputs in float16, or infinity if that changes the answers."""
-        exact, rounded = self._predict(params, x, False), self._predict(params, x, True)
+        exact = self._predict(params, x, False)
+        try:
+            rounded = self._predict(params, x, True)
+        except RuntimeError as failure:  # such as a mask of -1e9, which PyTorch refuses to convert
+            if "CUDA error" in str(failure):
+                raise
+            rounded = np.full(exact.shape, np.nan)
         loss = self._network.model.loss
         with np.errstate(all="ignore"):
             error = float(np.abs(rounded - exact).max(initial=0))
@@ -298,8 +307,11 @@ def _get_copy_stream(device: torch.device) -> torch.cuda.Stream:
 
 def _count_live_values(layer: Any, shape: Any) -> float:
     """Estimate how many values of one row exist at once while a layer runs."""
+    if isinstance(layer, PackedTransformer):
+        tokens = _count_positions(layer, HostRows.from_batch(np.empty((0, *shape))))
+        return float(math.prod(shape) + layer.count_activations(tokens) / max(1, layer.depth))
     cost = layer.estimate_cost(shape)
-    return float(max(1, 2 * math.prod(shape), (cost.moved - cost.parameters) / getattr(layer, "depth", 1)))
+    return float(max(1, 2 * math.prod(shape), 2 * (cost.moved - cost.parameters)))
 
 
 def _measure_rows(y: Array) -> float:

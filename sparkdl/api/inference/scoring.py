@@ -183,7 +183,8 @@ class Scorer:
         """Number of rows to score at once, so that their inputs and outputs fit the memory budget `CHUNK_BYTES`."""
         input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
         width = max(math.prod(self.model.out_shape), self.output_width)
-        rows = max(1, CHUNK_BYTES // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
+        budget = CHUNK_BYTES * (1 if self.model.device in ("cpu", "auto") else 2)  # 64 photos, as a GPU prefers
+        rows = max(1, budget // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
         return min(rows, self.data.max_batch_rows or rows)
 
     @property
@@ -537,7 +538,8 @@ class Scorer:
         def process(part: _Part) -> tuple[Any, int, Mapping[str, int], Mapping[str, int]]:
             chunk, missing = self._preprocess(part, reports_cuts)
             unseen = {name: int(mask.sum()) for name, mask in self.find_unseen_categories(chunk.x).items()}
-            return chunk if later else function(chunk), len(chunk.valid), unseen, missing
+            result = chunk._replace(x=self._decoder.trim_inputs(chunk.x)) if later else function(chunk)
+            return result, len(chunk.valid), unseen, missing
 
         unseen = Counter[str]()
         missing = Counter[str]()
@@ -668,15 +670,15 @@ class Scorer:
 
 
 def _fill_a_device(chunks: list[_Chunk]) -> bool:
-    rows, size = sum(len(chunk.x) for chunk in chunks), sum(chunk.x.nbytes for chunk in chunks)
-    return rows >= GENERATED_ROWS or size >= GENERATED_BYTES
+    rows = sum(len(chunk.x) for chunk in chunks)
+    return rows >= GENERATED_ROWS or rows * max(chunk.x[:1].nbytes for chunk in chunks) >= GENERATED_BYTES
 
 
 def _join_chunks(chunks: list[_Chunk]) -> _Chunk:
     if len(chunks) == 1:
         return chunks[0]
     x, valid, rows, ends_batch = zip(*chunks, strict=True)
-    return _Chunk(np.concatenate(x), np.concatenate(valid), pa.concat_batches(rows), ends_batch[-1])
+    return _Chunk(concatenate_padded(list(x)), np.concatenate(valid), pa.concat_batches(rows), ends_batch[-1])
 
 
 def log_unseen_categories(counts: dict[str, int], total_rows: int) -> None:
