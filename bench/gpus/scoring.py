@@ -26,7 +26,7 @@ from typing import Any
 from bench.gpus._runner import CORES, Results, Worker, build_parser, get_torch_device, print_ratios, wait_for_device
 
 TEXTS = {"minilm": 200_000, "bert": 80_000}  # rows of sparkdl's job
-PHOTOS = {"resnet50": 16_000, "vit": 16_000}
+PHOTOS = {"resnet50": 12_000, "vit": 12_000}
 SHARES = {"sparkdl": 1, "default": 1 / 25, "tuned": 1 / 5}  # of those rows, so that each side takes a few seconds
 LOADER_SHARE = 1 / 2
 TEXT_BATCHES = (256, 1024)

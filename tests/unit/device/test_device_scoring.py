@@ -211,13 +211,14 @@ def test_float32_takes_over_where_float16_fails(passes):
     assert passes[-1][1] == torch.float32
 
 
-def test_a_constant_beyond_float16_keeps_float32(passes):
+def test_a_mask_beyond_the_range_of_float16(passes):
     class Masked(torch.nn.Linear):
         def forward(self, x):
             return torch.nn.functional.linear(super().forward(x).masked_fill(x > 0, -1e9).softmax(1), self.weight)
 
-    assert_same_predictions(import_module(Masked(4, 4), 4), np.random.default_rng(0).normal(size=(20, 4)), passes)
-    assert passes[-1][1] == torch.float32
+    x = np.random.default_rng(0).normal(size=(20, 4))
+    x[3] = 1
+    assert_same_predictions(import_module(Masked(4, 4), 4), x, passes)
 
 
 def test_rows_near_a_decision_are_repeated_in_float32(passes):
