@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import math
+import threading
 import weakref
 from dataclasses import replace
 from typing import Any
@@ -15,19 +16,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from sparkdl._base.device_jobs import identify_weights
 from sparkdl._base.inputs import concatenate_padded
 from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
 from sparkdl.device import checks
+from sparkdl.device.generation.engine import DeviceEngine
 from sparkdl.device.lowering import run_loss
 from sparkdl.device.network import DeviceNetwork
 from sparkdl.device.passes import HostRows, Pass, to_numpy, upload, upload_arrays
-from sparkdl.device.runtime import hold_device, measure_memory, release_device, release_memory, use_exact_float32
+from sparkdl.device.runtime import hold_device, release_device, release_memory, use_exact_float32
+from sparkdl.device.scoring import DeviceScorer
 from sparkdl.errors import TrainingError
-from sparkdl.nn.layer import Ctx
+from sparkdl.nn.layer import Ctx, Params
 from sparkdl.nn.model import BatchLossTotals, Model, Objective
-
-ACTIVATION_SHARE = 0.1  # of the free memory, for a batch in evaluation
 
 
 class DeviceModel:
@@ -40,6 +42,10 @@ class DeviceModel:
         self.max_rows = math.inf  # of a training pass, once the memory has run out
         self._constants: dict[tuple[torch.dtype, bool], dict[str, Tensor]] = {}
         self._named_on_host: set[str] = set()
+        self.share = 1.0  # of the device's memory
+        self._scorer: tuple[Any, DeviceScorer, Array] | None = None
+        self._engine: tuple[Any, DeviceEngine, Array] | None = None
+        self._scorer_lock = threading.Lock()
         weakref.finalize(self, _release, self._constants, self.device).atexit = False
 
     def open_network(self, model: Model, params: Array, flat: Tensor, x: Array) -> DeviceNetwork:
@@ -80,28 +86,34 @@ class DeviceModel:
         self._named_on_host.update(c.on_host)
 
     def predict_raw(self, model: Model, params: Array, x: Array) -> Array:
-        """Run `Model.predict_raw`, in batches that shrink if the memory runs out."""
-        flat = upload(params, self.device)
-        network = self.open_network(model, params, flat, x)
-        p, _ = network.bind(flat)
-        row_bytes = params.itemsize * max(1, model.activations_per_sample)
-        step = max(1, int(ACTIVATION_SHARE * measure_memory(self.device)[0] / row_bytes))
-        parts: list[Array] = []
-        done = 0
-        while done < len(x):
-            c = network.start_pass(Ctx(keep=False))
-            rows = HostRows.from_batch(model.cast_input(x[done : done + step], params.dtype))
-            try:
-                with hold_device(self.device), use_exact_float32(), torch.no_grad():
-                    parts.append(to_numpy(network.forward(p, rows, c)))
-            except torch.OutOfMemoryError:
-                if len(rows) == 1:
-                    raise
-                step = len(rows) // 2
-                continue
-            checks.raise_failed_check(c)
-            done += len(rows)
-        return concatenate_padded(parts)
+        """Run `Model.predict_raw`. The weights stay on the device until a call has others."""
+        return self.open_scorer(model, params, x).predict(params, x)
+
+    def open_scorer(self, model: Model, params: Array, x: Array) -> DeviceScorer:
+        """Return the scorer of these weights, after checking the network on the rows x."""
+        with self._scorer_lock:
+            key = identify_weights(params), id(model.layout), self.is_bfloat16
+            if self._scorer is None or self._scorer[0] != key:
+                self._scorer = None
+                flat = upload(params, self.device)
+                bare = replace(model)  # without this object, so that no cycle delays freeing the memory
+                vars(bare)["layout"] = model.layout
+                network = self.open_network(bare, params, flat, x)
+                if model.scoring is not None:
+                    self._constants.clear()  # the scorer alone holds them
+                scorer = DeviceScorer(network, flat, self.share, bool(model.scoring and model.scoring.allows_float16))
+                self._scorer = key, scorer, params  # the key may hold their ID
+            return self._scorer[1]
+
+    def open_engine(self, model: Model, params: Array, net: Any, p: Params, stored: str) -> DeviceEngine:
+        """Return the engine of the model's language model `net`, whose weights are the part p of `params`."""
+        with self._scorer_lock:
+            key = identify_weights(params), id(model.layout)
+            if self._engine is None or self._engine[0] != key:
+                is_open = model.precision != "bfloat16" and (model.scoring is None or model.scoring.allows_float16)
+                engine = DeviceEngine(net, p, self.device, self.share, "auto" if is_open else model.precision, stored)
+                self._engine = key, engine, params
+            return self._engine[1]
 
     def accumulate_gradients(
         self,
@@ -121,7 +133,8 @@ class DeviceModel:
             except torch.OutOfMemoryError as error:
                 is_whole = objective is not None or ctx.exchange.allreduce is not None
                 self.max_rows = halve_microbatch(model, len(x), error, is_divisible=not is_whole)
-        totals, outputs = [], []
+        totals: list[BatchLossTotals] = []
+        outputs = []
         for at in np.array_split(np.arange(len(x)), 2):
             half = x[at], y[at], None if w is None else w[at]
             sums, z = self.accumulate_gradients(model, params, grad, half, ctx, None, first and not totals)
@@ -163,7 +176,8 @@ class DeviceModel:
         rows = HostRows.from_batch(model.cast_input(x, params.dtype))
         on_device = None if objective is None else functools.partial(run_loss, objective)
         with hold_device(self.device, _draw_seed(ctx)), use_exact_float32():
-            sums, totals, z = network.compute_gradient(flat, rows, *upload_arrays((y, w), self.device), c, on_device)
+            targets, weights = upload_arrays((y, w), self.device)
+            sums, totals, z = network.compute_gradient(flat, rows, targets, weights, c, on_device)
         checks.raise_failed_check(c)
         if objective is None:
             self.name_host_code(c)
