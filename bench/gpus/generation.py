@@ -62,7 +62,7 @@ def draw_rows(case: Case, count: int, is_tiny: bool) -> list[Any]:
         * np.sin(2 * np.pi * times * rng.uniform(200, 3000, 600).repeat(5334)[: len(times)])
     )
     sound = sound.astype(np.float32)
-    seconds = rng.uniform(*case.seconds, count).clip(max=35 if is_tiny else None)
+    seconds = rng.uniform(*case.seconds, count).clip(max=35 if is_tiny else np.inf)
     return [
         sound[start:][: int(each * RATE)]
         for start, each in zip(rng.integers(80 * RATE, size=count), seconds, strict=True)

@@ -80,16 +80,26 @@ class Transcriber:
                 read = partial(next, each.windows, None)
                 return each, pool.submit(contextvars.copy_context().run, read).result if engine.threads else read
 
-            while True:
-                for opener in itertools.islice(waiting, engine.windows * (2 if engine.threads else 1) - len(queue)):
+            def fill_queue() -> None:
+                for opener in itertools.islice(waiting, max(0, engine.windows - len(queue))):
                     transcripts.append(_Transcript(list(self.prompt), self.timestamps))
                     transcripts[-1].windows = stack.enter_context(closing(transcripts[-1].iter_windows(audio, opener)))
                     queue.append(request_window(transcripts[-1]))
-                if not queue:
-                    return [each.segments for each in transcripts]
-                ready = [(each, window) for each, read in queue[: engine.windows] if (window := read()) is not None]
-                self._transcribe_windows([each for each, _ in ready], [window for _, window in ready])
-                queue[: engine.windows] = [request_window(each) for each, _ in ready]
+
+            fill_queue()
+            while queue:
+                active, windows = list[_Transcript](), list[Array]()
+                while queue and len(active) < engine.windows:
+                    each, read = queue.pop(0)
+                    if (window := read()) is not None:
+                        active.append(each)
+                        windows.append(window)
+                if engine.threads:
+                    fill_queue()
+                self._transcribe_windows(active, windows)
+                queue[:0] = map(request_window, active)
+                fill_queue()
+        return [each.segments for each in transcripts]
 
     def _transcribe_windows(self, transcripts: Sequence[_Transcript], windows: Sequence[Array]) -> None:
         net = self.engine.net
@@ -117,7 +127,8 @@ class Transcriber:
         return self.engine.answer(request, memory)
 
 
-class _TimestampOrder(NamedTuple):
+@dataclass(frozen=True)
+class _TimestampOrder:
     """The `Rule` that keeps the pattern <start> text <end> and the order of the times.
 
     `zero` is the first timestamp token, and the IDs of text tokens are below `stop`.

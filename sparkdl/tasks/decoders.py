@@ -181,6 +181,13 @@ class Decoder(ABC):
         """
         raise NotImplementedError
 
+    def trim_inputs(self, x: Array) -> Array:
+        """Return the network inputs x without the trailing columns that `generate` does not need.
+
+        :meta private:
+        """
+        return x
+
     def limit_rows(self, count: int) -> int:
         """Return how many of the rows passed to `for_rows` may be scored at once, at most `count`.
 

@@ -151,9 +151,12 @@ class AnswerDecoder(Decoder):
     def for_rows(self, rows: pa.RecordBatch) -> Decoder:
         return replace(self, copies=tuple(rows[COPY].to_pylist())) if COPY in rows.schema.names else self
 
+    def trim_inputs(self, x: Array) -> Array:
+        return x[:, : 1 + np.flatnonzero(x.any(axis=0)).max(initial=0)].copy()
+
     def generate(self, net: Network, x: Array) -> Array:
         with net.model.use_arithmetic():
-            z, cut = self.answer_prompts(open_engine(net), x)
+            z, cut = self.answer_prompts(open_engine(net, self.kind.get_encoder().configs["config.json"]), x)
         if cut:
             inform(
                 log,
@@ -170,7 +173,6 @@ class AnswerDecoder(Decoder):
         """
         kind = self.kind
         rows = np.flatnonzero(x[:, 0])
-        x = x[:, : 1 + np.flatnonzero(x.any(axis=0)).max(initial=0)]
         seeds = []
         if kind.temperature:
             prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]

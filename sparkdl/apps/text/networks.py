@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import cast
+from typing import Any, cast
 
 from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
@@ -108,12 +108,13 @@ def find_decoder(net: Network) -> tuple[nn.TextDecoder, Params]:
     return cast(nn.TextDecoder, decoder), p
 
 
-def open_engine(net: Network) -> Engine:
-    """Return what generates with the language model in a network, on the model's device if this process has one."""
+def open_engine(net: Network, config: Mapping[str, Any]) -> Engine:
+    """Return what generates with a network's language model, which has this config.json, on the model's device."""
     decoder, p = find_decoder(net)
     if (assigned := net.model.find_device()) is None:
         return NumpyEngine(decoder, p)
-    return net.model.open_on_device(assigned).open_engine(net.model, net.params, decoder, p)
+    stored = str(config.get("dtype") or config.get("torch_dtype"))
+    return net.model.open_on_device(assigned).open_engine(net.model, net.params, decoder, p, stored)
 
 
 def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:

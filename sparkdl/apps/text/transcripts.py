@@ -43,10 +43,13 @@ class TranscriptDecoder(Decoder):
     def for_rows(self, rows: pa.RecordBatch) -> TranscriptDecoder:
         return replace(self, values=decode_arrow_encodings(rows[self.name]))
 
+    def trim_inputs(self, x: Array) -> Array:
+        return x[:, :1].copy()
+
     def generate(self, net: Network, x: Array) -> Array:
         rows = np.flatnonzero(x[:, 0])
         with net.model.use_arithmetic():
-            transcripts = self.transcribe(open_engine(net), rows)
+            transcripts = self.transcribe(open_engine(net, self.kind.get_encoder().configs["config.json"]), rows)
         lines = [
             [n for start, end, ids in each for n in (-1 - start, -1 - end, *np.add(ids, 1))] for each in transcripts
         ]

@@ -92,9 +92,9 @@ class DeviceDecoding:
         order = fill_gaps(places)
         self._active = self._active[places[order]]
         move_entries(self._cache.cross, places[order], self._counts[self._active].max(initial=0))
-        order = (beams * order[:, None] + np.arange(beams)).ravel()
-        move_entries(self._cache.own, parents[order], self._longest)
-        return order
+        sequences: Array = (beams * order[:, None] + np.arange(beams)).ravel()
+        move_entries(self._cache.own, parents[sequences], self._longest)
+        return sequences
 
     def _step(self, selection: Selection, s: Sequences, sources: tuple[Tensor, int], _: Any) -> Outcome:
         """Choose the next tokens. A sequence that has ended, or that only pads the batch, repeats its last step."""

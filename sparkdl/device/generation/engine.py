@@ -43,16 +43,18 @@ class DeviceEngine:
     """The `Engine` of a language model with the nested parameters p. Threads take turns.
 
     The weights, the cache and its graphs stay on the device between calls. An idle engine keeps only the weights, and
-    not even those in Spark. `precision` is that of `choose_dtype`.
+    not even those in Spark. `precision` and `stored` are the arguments of `choose_dtype`.
     """
 
     windows = 256
 
-    def __init__(self, net: Any, p: Params, device: torch.device, share: float, precision: str) -> None:
+    def __init__(
+        self, net: Any, p: Params, device: torch.device, share: float, precision: str, stored: str = ""
+    ) -> None:
         self.net = drop_untrained_adapters(net, p)
         self.threads = count_cores()
         self.device = device
-        self.dtype = choose_dtype(net, p, precision, self.device)
+        self.dtype = choose_dtype(net, p, precision, stored, device)
         self._p = p
         self._share = share
         self._is_in_task = is_in_task()

@@ -39,22 +39,24 @@ class DeviceMemory(NamedTuple):
         return DeviceMemory(self.states, self.starts[rows], self.counts[rows])
 
 
-def choose_dtype(net: Any, p: Params, precision: str, device: torch.device) -> torch.dtype:
-    """Return the type in which to generate: 16 bits on request, for int8 weights, or if they hold the weights exactly.
+def choose_dtype(net: Any, p: Params, precision: str, stored: str, device: torch.device) -> torch.dtype:
+    """Return the type in which to generate.
 
-    `precision` is "float32", "bfloat16", or "auto" to follow the weights on a GPU.
+    `precision` is "float32", "bfloat16", or "auto". On a GPU, "auto" means bfloat16 for int8 weights, and otherwise the
+    type `stored` of the checkpoint, unless training has made its weights more precise.
     """
     W = p["block_0"]["qkv"]["W"]
     if W.dtype == np.float64:
         return torch.float64
     if precision != "auto" or device.type != "cuda":
         return torch.bfloat16 if precision == "bfloat16" else torch.float32
-    halves = [torch.bfloat16] if torch.cuda.get_device_capability(device) >= (8, 0) else []
+    usable = {"bfloat16": torch.bfloat16} if torch.cuda.get_device_capability(device) >= (8, 0) else {}
     if isinstance(W, Int8Matrix):
-        return next(iter(halves), torch.float32)
-    halves += [] if net.relative_bias else [torch.float16]  # in which T5 overflows
+        return usable.get("bfloat16", torch.float32)
+    usable |= {} if net.relative_bias else {"float16": torch.float16}  # in which T5 overflows
+    dtype = usable.get(stored, torch.float32)
     sample = torch.tensor(W.flat[:SAMPLED_WEIGHTS])
-    return next((dtype for dtype in halves if sample.to(dtype).float().equal(sample)), torch.float32)
+    return dtype if sample.to(dtype).float().equal(sample) else torch.float32
 
 
 def list_indices(starts: Array, counts: Array) -> Array:

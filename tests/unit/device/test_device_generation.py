@@ -11,6 +11,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.errors import SparkdlError
 from sparkdl.nn.generation import answer_texts
 from sparkdl.nn.numpy_engine import NumpyEngine
@@ -61,6 +62,12 @@ def create_engines(name, dtype=np.float64, precision="float32", spread=0.3):
     rng = np.random.default_rng(0)
     p = model.layout.view_by_layer((model.init(rng) + spread * rng.normal(size=model.layout.size)).astype(dtype))
     return NumpyEngine(net, p), engine.DeviceEngine(net, p, DEVICE, 1.0, precision)
+
+
+@pytest.fixture(autouse=True)
+def plain_numpy():
+    with use_compiled_kernels(False):
+        yield
 
 
 @pytest.fixture
@@ -205,11 +212,14 @@ def test_a_wrong_kernel_and_a_wrong_token_are_reported(monkeypatch):
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
 def test_a_gpu_generates_in_the_type_of_the_stored_weights(dtype, monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (9, 0))
-    dtype, gpu = getattr(torch, dtype), torch.device("cuda:0")
-    p = {"block_0": {"qkv": {"W": torch.linspace(0.1, 0.9, 99).to(dtype).float().numpy()}}}
-    assert weights.choose_dtype(NETS["decoder"], p, "auto", gpu) == dtype
-    assert weights.choose_dtype(NETS["decoder"], p, "float32", gpu) == torch.float32
-    assert weights.choose_dtype(NETS["t5"], p, "auto", gpu) != torch.float16
+    expected, gpu = getattr(torch, dtype), torch.device("cuda:0")
+    tuned = torch.linspace(0.1, 0.9, 99)
+    p, tuned = ({"block_0": {"qkv": {"W": W.numpy()}}} for W in (tuned.to(expected).float(), tuned))
+    assert weights.choose_dtype(NETS["decoder"], p, "auto", dtype, gpu) == expected
+    assert weights.choose_dtype(NETS["decoder"], p, "auto", "float32", gpu) == torch.float32
+    assert weights.choose_dtype(NETS["decoder"], p, "float32", dtype, gpu) == torch.float32
+    assert weights.choose_dtype(NETS["decoder"], tuned, "auto", dtype, gpu) == torch.float32
+    assert weights.choose_dtype(NETS["t5"], p, "auto", dtype, gpu) != torch.float16
 
 
 def test_a_model_keeps_its_weights_between_calls_and_gets_a_batch_at_once(monkeypatch):
