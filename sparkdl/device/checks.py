@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
@@ -13,7 +14,7 @@ from torch import Tensor
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.device.network import DeviceNetwork
-from sparkdl.device.passes import HostRows, Pass, to_numpy, upload_arrays
+from sparkdl.device.passes import HostRows, Pass, to_numpy, upload, upload_arrays
 from sparkdl.device.runtime import hold_device, use_exact_float32
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.nn.layer import CommunicationHooks, Ctx
@@ -25,6 +26,7 @@ NUMPY_ROWS = 4
 MAX_NUMPY_WORK = 2e10  # operations, which take NumPy under a second
 MAX_ERROR = 0.01  # of the outputs in float32, relative to their norm
 ERROR_FLOOR = 1e-4  # per output, since outputs near 0 are mostly rounding
+NUDGE = 0.01  # replaces the zeros among weights whose outputs would all be 0
 PRECISION_ROWS = 32
 MIN_BFLOAT16_WORK = 2e9  # forward operations per pass; smaller passes are bound by launching their kernels
 MAX_BFLOAT16_ERROR = 0.1  # of the outputs
@@ -50,6 +52,10 @@ def compare_with_numpy(network: DeviceNetwork, params: Array, flat: Tensor, x: A
         return
     with use_numpy_in_thread(), np.errstate(all="ignore"):
         expected = model.predict_raw(params, x.astype(params.dtype) if x.dtype == np.uint8 else x).astype(float)
+    if not expected.any() and not params[: model.layout.num_trainable].all():  # an output layer that starts at 0
+        moved = np.where(params == 0, NUDGE, params).astype(params.dtype)
+        compare_with_numpy(network, moved, upload(moved, network.device), x)
+        return
     exact = replace(network, is_bfloat16=False, constants={}) if network.is_bfloat16 else network
     actual, again = (_predict(exact, flat, x, seed) for seed in (0, 1))
     if not np.isfinite(expected).all() or _exceeds_rounding(again, actual):  # such as dropout that always applies
@@ -68,20 +74,31 @@ def allows_bfloat16(network: DeviceNetwork, flat: Tensor, x: Array, y: Array, w:
     work = len(x) * model.net.estimate_cost(model.in_shape).work
     if network.dtype != torch.float32 or not is_fast or work < MIN_BFLOAT16_WORK:
         return False
-    rows = HostRows.from_batch(model.cast_input(x[:PRECISION_ROWS], np.float32))
-    targets, weights = upload_arrays((y[:PRECISION_ROWS], None if w is None else w[:PRECISION_ROWS]), network.device)
+    rows = min(len(x), PRECISION_ROWS)
+    while rows:
+        with suppress(torch.OutOfMemoryError):
+            error, cosine = _compare_precisions(network, flat, x[:rows], y[:rows], w if w is None else w[:rows], ctx)
+            log.info("bfloat16 changes the outputs by %.2g, and the gradient's cosine is %.4f", error, cosine)
+            return error <= MAX_BFLOAT16_ERROR and cosine >= MIN_BFLOAT16_COSINE
+        rows //= 2
+    return True  # float32 cannot run even one row
+
+
+def _compare_precisions(
+    network: DeviceNetwork, flat: Tensor, x: Array, y: Array, w: Array | None, ctx: Ctx
+) -> tuple[float, float]:
+    """Return the relative error of the outputs in bfloat16, and the cosine between the two precisions' gradients."""
+    rows = HostRows.from_batch(network.model.cast_input(x, np.float32))
+    targets, weights = upload_arrays((y, w), network.device)
     results = []
     for each in (network, replace(network, is_bfloat16=True, constants={})):
         with hold_device(network.device), use_exact_float32():
             alone = ctx._replace(exchange=CommunicationHooks(), rng=np.random.default_rng(0))
             grad, _, z = each.compute_gradient(flat, rows, targets, weights, each.start_pass(alone, has_noise=False))
-        results.append((grad[: model.layout.num_trainable], z))
+        results.append((grad[: network.model.layout.num_trainable], z))
     (grad, z), (rounded_grad, rounded_z) = results
     error = float((rounded_z - z).norm() / z.norm().clamp(min=ERROR_FLOOR))
-    cosine = float(F.cosine_similarity(grad, rounded_grad, 0, eps=1e-30)) if grad.any() else 1.0
-    is_allowed = error <= MAX_BFLOAT16_ERROR and cosine >= MIN_BFLOAT16_COSINE
-    log.info("bfloat16 changes the outputs by %.2g, and the gradient's cosine is %.4f", error, cosine)
-    return is_allowed
+    return error, float(F.cosine_similarity(grad, rounded_grad, 0, eps=1e-30)) if grad.any() else 1.0
 
 
 def _predict(network: DeviceNetwork, flat: Tensor, x: Array, seed: int) -> Array:

@@ -235,7 +235,7 @@ class Feed:
         rows = max(1, min(self._task.info.max_batch_rows or CHUNK_ROWS, CHUNK_BYTES // row_bytes))
         list(map_chunks(upload_chunk, np.split(order, range(rows, len(order), rows))))
         if device.type == "cuda":  # the threads have used another stream than the caller may
-            torch.cuda.synchronize(device)
+            torch.cuda.default_stream(device).synchronize()
 
 
 def _add_mixup(parts: _Parts, mixed: MixupCoefficients | None) -> _Parts:

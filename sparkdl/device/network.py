@@ -65,12 +65,12 @@ class DeviceNetwork:
         leaves = [view.view(segment.shape).detach() for segment, view in zip(layout.segments, views, strict=True)]
         rounded = [i for i, segment in enumerate(layout.segments) if self._is_rounded(segment.name)]
         odd = {i for i, s in enumerate(layout.segments) if s.start % ALIGNMENT and s.stop - s.start < MAX_ALIGNED}
-        for dtype, indices in ((self.product_dtype, rounded), (self.dtype, sorted(odd.difference(rounded)))):
-            copies = [torch.empty_like(leaves[i], dtype=dtype) for i in indices]
-            if copies:
-                torch._foreach_copy_(copies, [leaves[i] for i in indices])
-            for i, copy in zip(indices, copies, strict=True):
-                leaves[i] = copy
+        copies = {i: torch.empty_like(leaves[i], dtype=self.product_dtype) for i in rounded}
+        if copies:
+            torch._foreach_copy_(list(copies.values()), [leaves[i] for i in copies])
+        if moved := sorted(odd.difference(rounded)):
+            copies.update(zip(moved, torch._foreach_mul([leaves[i] for i in moved], 1), strict=True))
+        leaves = [copies.get(i, leaf) for i, leaf in enumerate(leaves)]
         tree = ParamTree()
         for segment, leaf in zip(layout.segments, leaves, strict=True):
             leaf.requires_grad_(requires_grad and segment.trainable)

@@ -60,7 +60,7 @@ class DeviceOptimizer:
         if type(optimizer) is Muon and (stacks := optimizer.list_matrices(segments)):
             self._muon = MuonStep(optimizer, stacks, like, is_bfloat16)
             segments = sorted(set(segments) - {stack.segment for stack in stacks}, key=lambda s: s.start)
-        groups = _group_segments(optimizer.adamw if type(optimizer) is Muon else optimizer, segments)
+        groups = _group_segments(optimizer.other_rule if type(optimizer) is Muon else optimizer, segments)
         self._groups = {group: ParameterSet(members, like) for group, members in groups.items()}
         self.is_capturable = not any(type(group.rule) is Nadam for group in groups)
 

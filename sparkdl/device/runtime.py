@@ -10,6 +10,9 @@ from contextlib import contextmanager, nullcontext
 import torch
 
 _locks: defaultdict[torch.device, threading.RLock] = defaultdict(threading.RLock)
+_generator_states: defaultdict[torch.device, list[torch.Tensor]] = defaultdict(list)  # from before each hold
+_precision_lock = threading.Lock()
+_precisions: list[list[str]] = []  # one entry per thread in `use_exact_float32`; the first has the program's own
 
 
 @contextmanager
@@ -20,38 +23,43 @@ def hold_device(device: torch.device, seed: int = 0) -> Iterator[None]:
     """
     with _locks[device], torch.cuda.device(device) if device.type == "cuda" else nullcontext():
         generator = _get_generator(device)
-        state = generator.get_state()
+        _generator_states[device].append(generator.get_state())
         generator.manual_seed(seed)
         try:
             yield
         finally:
-            generator.set_state(state)
+            generator.set_state(_generator_states[device].pop())
 
 
 @contextmanager
 def release_device(device: torch.device) -> Iterator[None]:
     """Let other threads use a held device while this one waits for them."""
-    state = _get_generator(device).get_state()
+    generator = _get_generator(device)
+    own = generator.get_state()
+    generator.set_state(_generator_states[device].pop())
     _locks[device].release()
     try:
         yield
     finally:
         _locks[device].acquire()
-        _get_generator(device).set_state(state)
+        _generator_states[device].append(generator.get_state())
+        generator.set_state(own)
 
 
 @contextmanager
 def use_exact_float32() -> Iterator[None]:
-    """Keep products of float32 tensors from rounding to TF32, which cuDNN does by default."""
+    """Keep products of float32 tensors from rounding to TF32, as cuDNN's do by default, until the last thread exits."""
     backends = torch.backends.cuda.matmul, torch.backends.cudnn.conv, torch.backends.cudnn.rnn
-    earlier = [backend.fp32_precision for backend in backends]
-    for backend in backends:
-        backend.fp32_precision = "ieee"
+    with _precision_lock:
+        _precisions.append([backend.fp32_precision for backend in backends])
+        for backend in backends:
+            backend.fp32_precision = "ieee"
     try:
         yield
     finally:
-        for backend, precision in zip(backends, earlier, strict=True):
-            backend.fp32_precision = precision
+        with _precision_lock:
+            for backend, precision in zip(backends, _precisions.pop(), strict=True):
+                backend.fp32_precision = precision
 
 
 def measure_memory(device: torch.device) -> tuple[int, int]:

@@ -7,11 +7,12 @@ import logging
 import math
 from collections.abc import Callable
 
+import numpy as np
 import torch
 
 from sparkdl._base.devices import AssignedDevice
 from sparkdl._base.typing import Array
-from sparkdl.comm import Transport, TransportOptions
+from sparkdl.comm import CommError, Transport, TransportOptions
 from sparkdl.device.collectives import DeviceSum, create_device_sum
 from sparkdl.device.gradient import DeviceGradient
 from sparkdl.device.runtime import hold_device, release_memory
@@ -58,8 +59,8 @@ class ResidentSteps:
         self._state = DeviceState(run, self._device, fit_spec.training.ema_decay)
         on_device = worker.task.model.open_on_device(assigned)
         self._gradient = DeviceGradient(worker, on_device, (run.params, self._state.params), assigned.share, cores)
-        is_bfloat16 = self._gradient.network.is_bfloat16
-        self._update = DeviceUpdate(fit_spec, self._state, self._gradient.sums, is_bfloat16=is_bfloat16)
+        self._create_update = functools.partial(DeviceUpdate, fit_spec, self._state, self._gradient.sums)
+        self._update = self._create_update(is_bfloat16=self._gradient.network.is_bfloat16)
         self._sum: DeviceSum | None = None
         self._report_device = worker.check_device
         self.stop_requests = 0.0
@@ -69,6 +70,9 @@ class ResidentSteps:
         """Let `sum_gradients` sum over the ranks of `comm`, which all call this together."""
         if comm.size > 1:
             self._sum = create_device_sum(comm, self._assigned, host_allreduce=host_allreduce, options=options)
+            exact_ranks = np.array([not self._gradient.network.is_bfloat16], np.float64)
+            host_allreduce(exact_ranks)  # replicas would drift apart if their updates rounded differently
+            self._update = self._create_update(is_bfloat16=not exact_ranks[0])
             log.info("the ranks sum their gradients through %s", self._sum.name)
 
     def count_grouped_steps(self, index: int, every_steps: int | None) -> int:
@@ -134,9 +138,11 @@ class ResidentSteps:
             if self._sum is not None:
                 self._sum.close(error)
             self._gradient.close()
-            self._run.reclaim(is_current=error is None)
+            if not isinstance(error, CommError | torch.AcceleratorError):  # after which the device's state is unsound
+                self._run.reclaim()
         finally:
-            del self._state, self._gradient, self._update
+            self._run.reclaim(is_current=False)
+            del self._state, self._gradient, self._update, self._create_update
             release_memory(self._device)
 
     @functools.cached_property

@@ -148,12 +148,12 @@ class Muon(_MomentRule):
         t = increment_step(state)
         lr = float(lr)
         slots = {name: state[name] for name in self.state_vector_names}
-        groups = _group_params_by_decay_and_lr(self.adamw, params.size, tuple(segments))
+        groups = _group_params_by_decay_and_lr(self.other_rule, params.size, tuple(segments))
         done = 0
         for (at, shape), direction in directions:
             if done < at.start:
                 before = _restrict_groups(groups, done, at.start)
-                decay_and_update_weights(self.adamw, params, grad, slots, before, lr, t)
+                decay_and_update_weights(self.other_rule, params, grad, slots, before, lr, t)
             w, g, m, v = (vec[at.start : at.stop] for vec in (params, grad, slots["m"], slots["v"]))
             # The second moment is not used here. With it, AdamW can continue from this state, as in retraining.
             update_moments(m, v, g, np.empty_like(w), self.momentum, self.beta2)
@@ -163,7 +163,9 @@ class Muon(_MomentRule):
             direction *= rate * UPDATE_RMS * math.sqrt(max(shape[1:]))
             w -= direction.reshape(-1)
             done = at.stop
-        decay_and_update_weights(self.adamw, params, grad, slots, _restrict_groups(groups, done, params.size), lr, t)
+        decay_and_update_weights(
+            self.other_rule, params, grad, slots, _restrict_groups(groups, done, params.size), lr, t
+        )
 
     def list_matrices(self, segments: Sequence[Segment]) -> list[MatrixStack]:
         """List the parameters to orthogonalize."""
@@ -176,7 +178,7 @@ class Muon(_MomentRule):
         return stacks
 
     @cached_property
-    def adamw(self) -> AdamW:
+    def other_rule(self) -> AdamW:
         """The optimizer of the parameters that are not matrices.
 
         :meta private:

@@ -105,6 +105,7 @@ class TrainState:
             if name not in vars(self).get("_lent", ()):
                 raise AttributeError(f"'TrainState' object has no attribute {name!r}", name=name, obj=self)
             value, refresh = self._lent[name]
+            _set_writeable(value, True)
             refresh(value)
             setattr(self, name, value)
             return value
@@ -114,6 +115,7 @@ class TrainState:
 
         :meta private:
         """
+        _set_writeable(getattr(self, name), False)  # a change through an earlier reference would be lost
         self._lent[name] = vars(self).pop(name), refresh
 
     def is_lent(self, name: str) -> bool:
@@ -130,6 +132,7 @@ class TrainState:
         """
         for name, (value, _) in self._lent.items():
             vars(self).setdefault(name, getattr(self, name) if is_current else value)
+            _set_writeable(value, True)
         self._lent.clear()
 
     def copy_model_params(self) -> Array:
@@ -233,6 +236,11 @@ class TrainState:
         """
         if self.stop_reason is None:
             self.stop_reason = reason
+
+
+def _set_writeable(value: Array | Mapping[str, Array], is_writeable: bool) -> None:
+    for array in value.values() if isinstance(value, Mapping) else [value]:
+        array.flags.writeable = is_writeable
 
 
 def _copy_array_in_place(target: Array, values: Array) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -12,9 +14,16 @@ from sparkdl.train import FitSpec
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 
 
-def claim_devices(fit_spec: FitSpec) -> AbstractContextManager[None]:
-    """Return the context in which a backend gives its devices to the jobs of a fit, if the fit uses any."""
-    return use_device_slot(get_device_slot() or DeviceSlot() if uses_torch(fit_spec.training.device) else None)
+@contextmanager
+def claim_devices(fit_spec: FitSpec) -> Iterator[None]:
+    """Let a backend give its devices to the jobs of a fit, if the fit uses any, outside the program's PyTorch modes."""
+    is_on_device = uses_torch(fit_spec.training.device)
+    with use_device_slot(get_device_slot() or DeviceSlot() if is_on_device else None), ExitStack() as stack:
+        if is_on_device and (torch := sys.modules.get("torch")):
+            stack.enter_context(torch.inference_mode(False))
+            for kind in filter(torch.is_autocast_enabled, ("cpu", "cuda")):
+                stack.enter_context(torch.autocast(kind, enabled=False))
+        yield
 
 
 def release_device(model: TrainedModel) -> TrainedModel:

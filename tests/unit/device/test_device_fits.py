@@ -2,7 +2,7 @@
 
 import logging
 import shutil
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pyarrow as pa
@@ -16,7 +16,7 @@ from sparkdl.train import Callback
 torch = pytest.importorskip("torch")
 
 from sparkdl.device import checks, compiling, gradient, lowering, network, steps  # noqa: E402
-from tests.support.devices import SETTING, relative_error  # noqa: E402
+from tests.support.devices import DEVICE, SETTING, relative_error  # noqa: E402
 
 pytestmark = pytest.mark.long
 
@@ -217,11 +217,61 @@ def test_a_checkpoint_resumes_on_the_other_device(first, second, tmp_path):
     assert relative_error(resumed.params, fit("cpu", **options).params) < 1e-6
 
 
-def test_a_fit_leaves_the_programs_generator_alone():
+@pytest.mark.parametrize("options", [{"net": NOISY}, THROUGH_THE_HOST["sync_batch_norm"]], ids=["alone", "threads"])
+def test_a_fit_leaves_the_programs_generator_and_precision_alone(options):
     torch.manual_seed(3)
-    before = torch.get_rng_state()
-    fit(net=NOISY)
-    assert torch.equal(torch.get_rng_state(), before)
+    before = torch.get_rng_state(), torch.backends.cuda.matmul.fp32_precision
+    fit(**options)
+    assert torch.equal(torch.get_rng_state(), before[0])
+    assert torch.backends.cuda.matmul.fp32_precision == before[1]
+
+
+def test_a_fit_ignores_the_programs_modes():
+    with torch.inference_mode(), torch.autocast(DEVICE.type):
+        assert_same_fit(1e-4, training={"dtype": "float32", "precision": "float32"})
+
+
+@dataclass
+class Rescuer(Callback):
+    edits_old_reference: bool = False
+
+    def begin(self, run):
+        self.params = run.params
+
+    def step_end(self, run, logs):
+        if self.edits_old_reference:
+            self.params[0] = 0
+        if run.step == 8:
+            raise KeyError("a fault")
+
+    def on_failure(self, run, error):
+        self.rescued = run.params.copy()
+
+
+def test_a_failure_leaves_the_latest_weights_and_no_edit_is_lost():
+    ours, theirs = Rescuer(), Rescuer()
+    for device, callback in ((SETTING, ours), ("cpu", theirs)):
+        with pytest.raises(KeyError):
+            fit(device, callbacks=[callback])
+    assert relative_error(ours.rescued, theirs.rescued) < 1e-6
+    with pytest.raises(ValueError, match="read-only"):
+        fit(callbacks=[Rescuer(edits_old_reference=True)])
+
+
+def test_replicas_stay_equal_if_their_gradients_differ_in_precision(monkeypatch):
+    choices = [True, False]
+    open_network = gradient._open_network
+
+    def open_in_either_precision(*args):
+        opened, reads_rows = open_network(*args)
+        return replace(opened, is_bfloat16=choices.pop()), reads_rows
+
+    replicas = []
+    close = steps.ResidentSteps.close
+    monkeypatch.setattr(gradient, "_open_network", open_in_either_precision)
+    monkeypatch.setattr(steps.ResidentSteps, "close", lambda s, e: replicas.append(s._state.params) or close(s, e))
+    fit(strategy="ring", workers=2, optimizer=optim.Muon(0.01), training={"dtype": "float32"})
+    assert torch.equal(*replicas)
 
 
 def diverge(device, **training):
@@ -257,6 +307,8 @@ def test_running_out_of_memory_shrinks_the_pass_and_not_the_update(options, monk
     monkeypatch.setattr(network.DeviceNetwork, "compute_gradient", compute_in_little_memory)
     with caplog.at_level(logging.WARNING):
         assert_same_fit(net=PLAIN, **options)
+        monkeypatch.setattr(checks, "MIN_BFLOAT16_WORK", 0)
+        assert fit(net=PLAIN, training={"dtype": "float32", "precision": "auto"}, **options).updates == 18
     assert "do not fit into the GPU's memory" in caplog.text
 
 
@@ -269,8 +321,9 @@ def test_a_shard_beyond_the_memory_streams(monkeypatch, resident_groups):
 def test_a_wrong_forward_pass_ends_the_job(monkeypatch):
     find = lowering.find_lowering
     monkeypatch.setattr(lowering, "find_lowering", lambda kind: find(nn.Sigmoid if kind is nn.Tanh else kind))
-    with pytest.raises(SparkdlError, match="what it computes in NumPy"):
-        fit(net=PLAIN)
+    for net in (PLAIN, nn.Sequential([*PLAIN.layers[:2], nn.Dense(3, init=nn.Constant(0.0))])):
+        with pytest.raises(SparkdlError, match="what it computes in NumPy"):
+            fit(net=net, epochs=1, spec={"valid_fraction": 0})
 
 
 @pytest.mark.parametrize(("offset", "is_rounded"), [(0, True), (3000, False)])
