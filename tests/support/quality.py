@@ -21,6 +21,7 @@ from sparkdl.errors import ConfigError
 from tests.support.releases import VERSION
 
 SEEDS = range(3)
+MORE_SEEDS = {"tagging": range(5)}  # for a program whose error varies too much for three
 DATA_SEED = 1
 TRAIN_ROWS, TEST_ROWS = 1500, 4000
 LARGE_ROWS = 120_000  # over 100,000 remain for training
@@ -374,7 +375,7 @@ def record(folder):
         if name in results or FIRST_VERSIONS.get(name, VERSION) > VERSION:
             continue
         spark = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false").getOrCreate()
-        outcomes = [PROGRAMS[name](seed) for seed in SEEDS]
+        outcomes = [PROGRAMS[name](seed) for seed in MORE_SEEDS.get(name, SEEDS)]
         errors = [float(f"{outcome.error:.4g}") for outcome in outcomes]
         results[name] = {"errors": errors, "outputs": describe_outputs(outcomes[0], spark)}
         lines = ",\n".join(f"  {json.dumps(key)}: {json.dumps(results[key])}" for key in PROGRAMS if key in results)

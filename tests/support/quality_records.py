@@ -25,7 +25,7 @@ def compute_spread(name):
 
 
 def choose_seeds(name):
-    return quality.SEEDS if compute_spread(name) > MAX_SPREAD else quality.SEEDS[:1]
+    return quality.MORE_SEEDS.get(name, quality.SEEDS) if compute_spread(name) > MAX_SPREAD else quality.SEEDS[:1]
 
 
 def run_program(name):

@@ -13,7 +13,7 @@ mlflow      Predict the same with a logged model. The oldest release with MLflow
 runs        Continue a checkpoint and a tuning journal of each task, to the release's results.
 registries  Update a registry of each kind of model that the last release wrote, without its base model.
 quality     Have at most 5 % more error on each program. Seeds have a standard deviation of at most 3 %, and noisier
-            programs run three.
+            programs run three or five.
 module      Load and resume a PyTorch module.
 """
 
