@@ -44,6 +44,13 @@ class OverridableDefaultStr(str):
     """A string that is a default, and not a value that the user has set."""
 
 
+class HardwareDefaultStr(OverridableDefaultStr):
+    """A default that only the hardware may replace. It is right everywhere, so `dataclasses.asdict` drops the mark."""
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> str:
+        return self if memo else str(self)  # `asdict` copies each value on its own
+
+
 class OverridableDefaultTuple(tuple[Any, ...]):
     """A tuple that is a default, and not a value that the user has set."""
 

@@ -14,6 +14,7 @@ from dataclasses import field, fields, replace
 from typing import Any
 
 from sparkdl._base.fields import (
+    HardwareDefaultStr,
     OverridableDefaultFloat,
     OverridableDefaultInt,
     OverridableDefaultList,
@@ -41,7 +42,7 @@ _MARKS = {
 
 def is_omitted(value: object) -> bool:
     """Return whether a value is the default of a field that the user left unset."""
-    return type(value) in _MARKS.values()
+    return type(value) in _MARKS.values() or type(value) is HardwareDefaultStr
 
 
 def apply_default[T](value: T, default: T) -> T:

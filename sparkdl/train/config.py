@@ -14,9 +14,9 @@ from sparkdl._base.fields import (
     COUNT,
     FRACTION,
     POSITIVE,
+    HardwareDefaultStr,
     Interval,
     OverridableDefaultInt,
-    OverridableDefaultStr,
     check_choice,
     check_fields,
 )
@@ -146,7 +146,7 @@ class Training:
     ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
     verify_import: bool = field(default=True, kw_only=True)
-    precision: Precision = field(default=cast(Precision, OverridableDefaultStr("float32")), kw_only=True)
+    precision: Precision = field(default=cast(Precision, HardwareDefaultStr("float32")), kw_only=True)
     int8: bool | None = field(default=None, kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
     recipe: bool | None = field(default=None, kw_only=True)

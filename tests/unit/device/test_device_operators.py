@@ -6,10 +6,8 @@ import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.filterwarnings("ignore:Using padding='same'", "ignore:RNN module weights are not part"),
-]
+IGNORED = ("ignore:Using padding='same'", "ignore:RNN module weights are not part")
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings(*IGNORED)]
 
 from sparkdl import nn  # noqa: E402
 from sparkdl.device.imported.replay import ON_HOST  # noqa: E402
