@@ -137,7 +137,7 @@ class StartingPoint:
         same: Whether the checkpoint must have the same hyperparameters and data.
         known: Description of the original training data, whose classes and scaling are kept.
         options: The rules that derive features, examples and losses. A resumed fit or search keeps its earlier ones.
-        reading: The reading options of a resumed run that stores no description of its data.
+        reading: The reading options of a resumed fit or search.
         given: The user's settings without any default, for the checkpoints.
         stored_values: The defaults that were resolved for the checkpoint's run, if the user's settings are unchanged.
     """
@@ -250,7 +250,6 @@ class StartingPoint:
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **targets)
         inherited = "min_category_count", "category_dropout", "statistics_budget_mb"
         kept = apply_defaults(kept, **{name: getattr(self.known.spec, name) for name in inherited})
-        kept = kept.with_reading_of(self.known.spec)
         known = self.known.preprocess
         if not isinstance(known, TableEncoder):
             return kept
@@ -482,6 +481,7 @@ def find_starting_point(
         same,
         known,
         options=get_run_options(stored),
+        reading=known.spec.reading if checkpoint and known else None,
         given=given,
         stored_values=values,
     )

@@ -217,11 +217,12 @@ def prepare_spec(request: FitRequest) -> DataSpec:
 
 
 def inherit_reading(spec: DataSpec, request: FitRequest, start: StartingPoint) -> DataSpec:
-    """Return `spec` with the reading options of the model or the run that the fit continues, if any."""
+    """Return `spec` with the reading options of a resumed run, or with the encodings of a parent."""
     if start.reading is not None:
-        return replace(spec, _reading=start.reading)
-    stored = start.known or request.encoding
-    return spec.with_reading_of(stored.spec if stored else request.spec)
+        return spec.with_reading(start.reading)
+    if request.encoding is not None:  # a student is compared with its teacher on the rows that the teacher held out
+        return spec.with_reading(request.encoding.spec.reading)
+    return spec.with_reading(start.known.spec.reading.keep_encodings() if start.known else request.spec.reading)
 
 
 def explain_preparation(request: FitRequest, prepared: DataSpec) -> list[Decision]:
