@@ -4,11 +4,25 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+# The options that decide which inputs a network gets for a value. Its weights depend on them.
+ENCODINGS = (
+    "adapts_encodings",
+    "crops_after_resizing",
+    "crops_arrays",
+    "embeds_identifiers",
+    "normalizes_images",
+    "preserves_images",
+    "reduces_jpegs",
+    "skips_padding",
+)
+SPLITS = ("groups_copies", "hashes_sources", "splits_by_prompt", "stratifies_split")
+
 
 class ReadingOptions(NamedTuple):
     """The options for parsing, encoding and splitting rows. A `DataSpec` carries them, and a model stores them.
 
     New models get the defaults. `storage.upgrade` supplies a field's value for the models that were stored without it.
+    A resumed run keeps all of its options, and a fine-tuned model only the `ENCODINGS` of its parent.
 
     Attributes:
         adapts_encodings: Whether bins adapt to the values, times get a trend, and rare categories count as unseen.
@@ -86,3 +100,11 @@ class ReadingOptions(NamedTuple):
     crops_arrays: bool = True
     skips_unused_parameters: bool = True
     hides_rare_values: bool = True
+
+    def keep_encodings(self) -> ReadingOptions:
+        """Return the options of a fit that starts from these options' model: the defaults, except for `ENCODINGS`."""
+        return ReadingOptions(**{name: getattr(self, name) for name in ENCODINGS})
+
+    def splits_like(self, other: ReadingOptions) -> bool:
+        """Return whether both options hold out the same rows."""
+        return all(getattr(self, name) == getattr(other, name) for name in SPLITS)

@@ -338,6 +338,10 @@ class DataSpec:
             return self._reading
         return ReadingOptions(**convert_defaults_version(self.defaults_version))
 
+    def with_reading(self, options: ReadingOptions | None) -> DataSpec:
+        """Return a copy that reads rows with these options, or with the defaults for None."""
+        return replace(self, _reading=options)
+
     def with_reading_of(self, other: DataSpec) -> DataSpec:
         """Return a copy that reads rows with the same options as `other`."""
         return replace(self, defaults_version=other.defaults_version, _reading=other._reading)
@@ -676,8 +680,7 @@ def add_guesses(spec: DataSpec, **options: Any) -> DataSpec:
 
 def decode_like_torchvision(spec: DataSpec) -> DataSpec:
     """Return a copy of `spec` whose images get exactly the pixels of torchvision's `Resize` and `CenterCrop`."""
-    options = spec.reading._replace(reduces_jpegs=False, crops_after_resizing=True)
-    return replace(spec, _reading=options)
+    return spec.with_reading(spec.reading._replace(reduces_jpegs=False, crops_after_resizing=True))
 
 
 def imply_pixel_scale(spec: DataSpec) -> DataSpec:

@@ -141,7 +141,7 @@ def resolve_arguments(
     settings = _identify_network(settings, weights)
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
-    data_spec = resolve_spec(spec)
+    data_spec = resolve_spec(spec).with_reading(None)  # the spec of a stored model has that model's options
     data = open_source(data, data_spec)
     valid = None if valid is None else open_source(valid, data_spec)
     if is_lightning_module(settings.net) and lacks_label(data_spec):  # its step needs none

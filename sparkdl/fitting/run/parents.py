@@ -40,6 +40,7 @@ class Parent(NamedTuple):
         """Return whether this fit's validation rows are new to the parent's first network and its preprocessing."""
         old, new = self.data.spec, info.spec
         is_same = (old.features, old.key, old.weight) == (new.features, new.key, new.weight)
+        is_same = is_same and old.reading.splits_like(new.reading)
         has_first = self.verdict["split"] == "valid" and not self.verdict.get("is_selected")
         is_held_out = is_same and 0 < new.random_valid_fraction <= old.random_valid_fraction
         return has_first and is_held_out and get_statistics(self.data) is None

@@ -8,6 +8,7 @@ import pytest
 
 import sparkdl
 from sparkdl.data.reading import ReadingOptions
+from tests.support.defaults import patch_options
 
 torch = pytest.importorskip("torch")
 
@@ -44,13 +45,13 @@ def train_in_pytorch(module, lists, skips):
 
 
 @pytest.mark.parametrize("skips", [True, False], ids=["today", "earlier rule"])
-def test_momentum_and_decay_skip_the_other_branch(skips):
+def test_momentum_and_decay_skip_the_other_branch(skips, monkeypatch):
     torch.manual_seed(0)
     module = TwoHeads()
     orders = itertools.product((LISTS, LISTS[::-1]), repeat=2)  # each epoch shuffles
     candidates = [train_in_pytorch(copy.deepcopy(module), [*first, *second], skips) for first, second in orders]
-    reading = ReadingOptions() if skips else ReadingOptions(skips_unused_parameters=False)
-    spec = sparkdl.DataSpec("x", "y", task="regression", valid_fraction=0, standardize_target=False, _reading=reading)
+    patch_options(monkeypatch, ReadingOptions, skips_unused_parameters=skips)
+    spec = sparkdl.DataSpec("x", "y", task="regression", valid_fraction=0, standardize_target=False)
     table = pa.table({"x": LISTS, "y": [3.0, 10.0]})
     options = {"loss": torch.nn.MSELoss(), "training": {"epochs": 2, "batch_size": 1}, "workers": 1}
     trained = sparkdl.fit(table, module, spec, optimizer=create_optimizer(module), **options).to_torch()
