@@ -28,6 +28,7 @@ from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.lengths import RowLengths
 from sparkdl.data.text.values import max_batch_rows
 from sparkdl.data.threshold import DecisionThreshold, find_evident_positive
+from sparkdl.storage.upgrade import upgrade
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
@@ -77,6 +78,8 @@ class DataInfo:
     profile: InputProfile | None = field(default=None, kw_only=True, compare=False, repr=False)
     lengths: RowLengths | None = field(default=None, kw_only=True, compare=False, repr=False)
     threshold: DecisionThreshold | None = field(default=None, kw_only=True)
+    # The positive class of a stored or an initial model, which the class counts no longer decide.
+    _positive: int | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The image columns that held paths in training, and may therefore do so in requests.
     _path_columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     _label_summary: LabelSummary = field(default=LabelSummary(), kw_only=True, compare=False, repr=False)
@@ -90,13 +93,37 @@ class DataInfo:
 
     @property
     def positive(self) -> int:
-        """The index of the positive class: the one that the threshold names, else the evident one, else 1.
+        """The index of the positive class: the threshold's, else the stored one, else the evident one, else 1.
 
         :meta private:
         """
         if self.threshold is not None and self.threshold.positive is not None:
             return self.threshold.positive
-        return 0 if find_evident_positive(self.classes, self.class_counts) == 0 else 1
+        return self._get_own_positive()
+
+    def _get_own_positive(self) -> int:
+        is_first = self._positive == 0
+        if self._positive is None:
+            is_first = find_evident_positive(self.classes, self.class_counts) == 0
+        return 0 if is_first else 1
+
+    def inherit_decisions(self, parent: DataInfo) -> DataInfo:
+        """Return a copy with the positive class and the threshold of an earlier model of the same label.
+
+        Classes are matched by name. If the positive one is absent, nothing is inherited.
+
+        :meta private:
+        """
+        if self.spec.label_columns != parent.spec.label_columns or bool(self.classes) != bool(parent.classes):
+            return self
+        if not parent.classes:
+            return replace(self, threshold=parent.threshold)
+        index = {i: self.classes.index(label) for i, label in enumerate(parent.classes) if label in self.classes}
+        if parent.positive not in index:
+            return self
+        threshold = parent.threshold and replace(parent.threshold, positive=index[parent.positive])
+        own = index.get(parent._get_own_positive()) if len(self.classes) == 2 else None
+        return replace(self, threshold=threshold, _positive=own)
 
     @property
     def train_rows(self) -> int:
@@ -220,6 +247,7 @@ class DataInfo:
             "vectors": dict(self.vectors),
             **({"path_columns": list(self._path_columns)} if self._path_columns else {}),
             **({"lengths": self.lengths.to_json()} if self.lengths else {}),
+            **({"positive": self._get_own_positive()} if len(self.classes) == 2 else {}),
             **({"threshold": asdict(self.threshold)} if self.threshold else {}),
             **({"task": state} if (state := self.spec.task_state) is not None else {}),
         }
@@ -253,6 +281,7 @@ class DataInfo:
             vectors=dict(data.get("vectors", {})),
             lengths=RowLengths.from_json(data["lengths"]) if "lengths" in data else None,
             threshold=DecisionThreshold(**data["threshold"]) if "threshold" in data else None,
+            _positive=upgrade("data", data).get("positive"),
             _path_columns=tuple(data.get("path_columns", ())),
         )
 

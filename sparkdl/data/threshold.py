@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -9,7 +10,10 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Label
 
-AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")
+POSITIVE_NAME = re.compile(
+    r"(?i)1|pos|positive|t|true|y|yes|(abnormal|anomal|attack|cancel|churn|defect|fail|fake|fraud|malignant|spam).*"
+)
+NEGATIVE_NAME = re.compile(r"(?i)benign|healthy|legit(imate)?|none|normal|ok|no[nt]?[ _-].+")
 RARE_SHARE = 0.4  # of the rows; closer to a half, the rarer class would change from one sample to the next
 
 
@@ -51,15 +55,18 @@ class DecisionThreshold:
         return np.where(np.isnan(p), p, decisions)
 
 
-def find_evident_positive(classes: Sequence[Label], counts: Sequence[int] | None) -> int | None:
-    """Return the index of the positive one of two classes, or None if neither their names nor their counts tell.
+def find_evident_positive(classes: Sequence[Label], counts: Sequence[int] | None = None) -> int | None:
+    """Return the index of the positive one of two classes, or None if neither their names nor their `counts` tell.
 
-    The second class is positive if it is a number, a Boolean or a word such as "yes", or if the user has ordered the
-    classes. Of two other names, such as "fraud" and "normal", the clearly rarer one is positive.
+    The second class is positive if it is a number or a Boolean, or if the user has ordered the classes. Otherwise a
+    name such as "yes" or "fraud" is, or the opposite of one such as "normal", or else the clearly rarer class.
     """
     if len(classes) != 2:
         return None
     first, second = classes
-    if not (counts and isinstance(second, str) and str(first) < second and second.lower() not in AFFIRMATIVE):
+    if not (isinstance(second, str) and str(first) < second):
         return 1
-    return int(np.argmin(counts)) if min(counts) < RARE_SHARE * sum(counts) else None
+    signs = [bool(POSITIVE_NAME.fullmatch(name)) - bool(NEGATIVE_NAME.fullmatch(name)) for name in map(str, classes)]
+    if signs[0] != signs[1]:
+        return int(np.argmax(signs))
+    return int(np.argmin(counts)) if counts and min(counts) < RARE_SHARE * sum(counts) else None

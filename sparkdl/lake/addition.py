@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import math
 import os
 import posixpath
@@ -14,7 +13,6 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl._base.credentials import mask_keys_in_errors, redact
-from sparkdl._base.logs import question
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.errors import ConfigError, DataError
@@ -32,11 +30,10 @@ from sparkdl.lake.run.policy import choose_policy
 from sparkdl.lake.run.runner import STATISTICS, RetrainResult, RetrainRun
 from sparkdl.lake.run.sampling import PartitionSampler
 from sparkdl.lake.run.selection import Ancestry, DataSelector
+from sparkdl.lake.run.threshold import ThresholdHeir
 from sparkdl.lake.sources.base import guard_reads
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 from sparkdl.tasks.registry import get_task
-
-log = logging.getLogger(__name__)
 
 LAST_VALUES = {"date": "9999-01-01", "timestamp": "9999-01-01", "int": str(2**63 - 1), "string": "\uffff"}
 
@@ -54,7 +51,7 @@ def add_version(
     The model is assumed to have trained on every row up to `as_of`, including rows that were since deleted from the
     lake. Retraining therefore evaluates it only on later partitions, and `erase` always deletes it. The lake's rows up
     to `as_of` become the reference of the data checks and the monitor. Anomalous partitions are quarantined, as in a
-    first retraining run.
+    first retraining run. A model without a threshold takes the production version's.
 
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
@@ -126,8 +123,13 @@ def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
         production = load(status.production.model_path)
         check_same_goal(production, config.resolve_task())
         check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
-        if production.data.threshold is not None and model.threshold is None:
-            question(log, "The added model has no threshold, but replaces one with %.4g", production.threshold)
+        heir = ThresholdHeir(production)
+        model = model if model.data.threshold else heir.apply(model, None)
+        if heir.reasons:
+            raise ConfigError(
+                f"An added model must take production's threshold of {production.threshold:.4g}, or have its own; got "
+                "a model that it does not apply to. Set one with with_threshold, or use another registry."
+            )
     ancestry = Ancestry(None, None, model.data, None, status, (), ())
     entries = list[QuarantineEntry]()
     selector = DataSelector(config, "adaptive", run.lake, ancestry, run.record, run.phases, entries.extend)

@@ -18,6 +18,7 @@ from sparkdl.errors import ModelFormatError, SparkdlError
 
 log = logging.getLogger(__name__)
 
+AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")  # the positive class, whatever its count
 LAST_VERSION = 10  # releases up to 0.9.0 numbered their defaults, in `data.defaults_version`
 OBSOLETE_DATA_KEYS = ("defaults_version",)  # which `DataSpec` accepts, because stored configurations hold them
 # The keys of [data], its columns and [lake] that 0.7.0 lacked, with their defaults.
@@ -301,7 +302,18 @@ def _mark_text_columns(data: Any, release: str | None) -> Any:
     return data
 
 
+def _add_positive_class(data: dict[str, Any]) -> dict[str, Any]:
+    """Name the positive one of two classes, which releases up to 0.10.0 derived from the counts whenever they read."""
+    classes = (data.get("labels") or {}).get("classes", ())
+    counts = data.get("class_counts")
+    if len(classes) != 2 or "positive" in data:
+        return data
+    is_open = isinstance(classes[1], str) and classes[0] < classes[1] and classes[1].lower() not in AFFIRMATIVE
+    return data | {"positive": 0 if is_open and counts and counts[0] < 0.4 * sum(counts) else 1}
+
+
 def _upgrade_data(data: dict[str, Any]) -> dict[str, Any]:
+    data = _add_positive_class(data)
     spec = dict(data["spec"])
     name = spec.get("task", "")
     was_built_in = "reading" in data and LATER_TASKS.get(name, set()) <= data["reading"].keys()

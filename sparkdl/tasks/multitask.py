@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.mixed import fold_class
+from sparkdl.data.label_kinds.mixed import count_outputs, fold_class, list_output_widths
 from sparkdl.data.spec import MULTITASK
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, Model, SoftmaxCrossEntropy, Standardized
@@ -40,7 +40,7 @@ class SeveralLabels(Task):
         return isinstance(unwrap_loss(loss), MultiTask)
 
     def count_outputs(self, loss: Loss, data: DataInfo) -> int:
-        return sum(map(_count_outputs, _list_classes(data)))
+        return sum(list_output_widths(data.spec))
 
     def count_classes(self, data: DataInfo) -> int:
         return max(map(len, _list_classes(data)))
@@ -50,7 +50,11 @@ class SeveralLabels(Task):
         names = data.spec.label_columns
         if not {len(given.losses), len(given.weights)} <= {0, len(names)}:
             raise InvalidValueError(f"MultiTask needs one loss and weight for each of {list(names)}; got {given}.")
-        losses = list(map(_choose_loss, names, _list_classes(data), given.losses or itertools.repeat(None)))
+        widths = list_output_widths(data.spec)
+        # The binary loss of an initial model no longer suits a label that has gained a class.
+        grown = [old == 1 < new for old, new in zip(given.widths or widths, widths, strict=False)]
+        kept = [None if is_grown else own for own, is_grown in zip(given.losses, grown, strict=False)]
+        losses = list(map(_choose_loss, names, _list_classes(data), kept or itertools.repeat(None)))
         units = [1.0] * len(names)
         for i, classes in enumerate(_list_classes(data)):
             if data.target_scale is not None and not classes:
@@ -59,7 +63,6 @@ class SeveralLabels(Task):
                     losses[i] = scaled
                 else:  # the outputs keep the label's unit
                     units[i] = scaled.unit
-        widths = list(map(_count_outputs, _list_classes(data)))
         inner = replace(given, losses=losses, names=names, widths=widths, units=units)
         return replace_innermost_loss(loss, inner), data
 
@@ -117,11 +120,11 @@ class SeveralLabels(Task):
         return replace(first, spec=replace(first.spec, label_classes=datasets[-1].spec.label_classes))
 
     def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
-        parts = np.split(z, np.cumsum([*map(_count_outputs, _list_classes(own))])[:-1], axis=-1)
+        parts = np.split(z, np.cumsum(list_output_widths(own.spec))[:-1], axis=-1)
         return np.concatenate([*map(_select_classes, parts, _list_classes(own), _list_classes(merged))], axis=-1)
 
     def align_loss(self, loss: Loss, merged: DataInfo) -> Loss:
-        widths = [*map(_count_outputs, _list_classes(merged))]
+        widths = list_output_widths(merged.spec)
         losses = [
             head.loss if head.width == width else _choose_loss(head.name, classes, None)
             for head, width, classes in zip(list_heads(loss), widths, _list_classes(merged), strict=True)
@@ -193,13 +196,9 @@ def _list_classes(data: DataInfo) -> list[tuple[Label, ...]]:
     return [data.spec.label_classes.get(name, ()) for name in data.spec.label_columns]
 
 
-def _count_outputs(classes: tuple[Label, ...]) -> int:
-    return len(classes) if len(classes) > 2 else 1
-
-
 def _name_outputs(label: str, classes: tuple[Label, ...]) -> list[str]:
     """Name a label's outputs. The one output of two classes is the probability of the second."""
-    return [label] if classes in ((), (0, 1)) else [f"{label}_{each}" for each in classes[-_count_outputs(classes) :]]
+    return [label] if classes in ((), (0, 1)) else [f"{label}_{each}" for each in classes[-count_outputs(classes) :]]
 
 
 SEVERAL_LABELS = SeveralLabels()

@@ -278,8 +278,10 @@ def _draw_feature_permutations(features: int, permutations: int) -> Array:
 def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | None:
     """Return the index of the prediction to explain, or None for each row's most probable label."""
     width = math.prod(scorer.prediction_shape)
-    if target is None and (width == 1 or len(scorer.classes) == 2):
-        return width - 1
+    if target is None and width == 1:
+        return 0
+    if target is None and scorer.classes and (len(scorer.classes) == 2 or scorer.data.threshold is not None):
+        return scorer.data.positive
     if target is None and scorer.predicts_probabilities:
         return None
     names = scorer.output_labels[-width:]  # a single sigmoid output is the probability of the second class

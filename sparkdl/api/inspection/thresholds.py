@@ -74,7 +74,9 @@ def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
             known = ", ".join(map(repr, classes[:10])) or "it has none, so omit positive"
             raise ConfigError(f"positive must be one of the model's classes ({known}); got {label!r}.")
         return classes.index(label)
-    if classes and find_evident_positive(classes, scorer.data.class_counts) != 1:
+    if scorer.data.threshold is not None:
+        return scorer.data.threshold.positive
+    if classes and (scorer.data.positive != 1 or find_evident_positive(classes, scorer.data.class_counts) != 1):
         raise ConfigError(
             f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
             f"it, as in positive={classes[scorer.data.positive]!r}."

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Label
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.columns import get_decoded_column
@@ -17,8 +15,6 @@ from sparkdl.data.io.normalize import null_mask, parse_floats_recording_invalid,
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind, to_fixed_binary
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.storage_fields import StorageField, build_type_error, get_max_float
-
-log = logging.getLogger(__name__)
 
 
 class Mixed(LabelKind):
@@ -41,11 +37,19 @@ class Mixed(LabelKind):
         return to_fixed_binary(y)
 
     def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:
-        kept = {name: trained.label_classes.get(name, own) for name, own in spec.label_classes.items()}
-        for name, classes in kept.items():
-            if new := merge_classes(classes, spec.label_classes[name])[len(classes) :]:
-                inform(log, "the initial model lacks the class %r of %r. To learn it, train from scratch", new[0], name)
-        return replace(spec, label_classes=kept)
+        known = trained.label_classes
+        classes = {name: merge_classes(known.get(name, ()), own) for name, own in spec.label_classes.items()}
+        return replace(super().inherit(spec, trained), label_classes=classes)
+
+
+def count_outputs(classes: tuple[Label, ...]) -> int:
+    """Return the number of a label's outputs: one per class, except that a number or two classes have one."""
+    return len(classes) if len(classes) > 2 else 1
+
+
+def list_output_widths(spec: DataSpec) -> list[int]:
+    """Return the number of outputs of each label."""
+    return [count_outputs(spec.label_classes.get(name, ())) for name in spec.label_columns]
 
 
 def merge_classes(known: tuple[Label, ...], found: tuple[Label, ...]) -> tuple[Label, ...]:

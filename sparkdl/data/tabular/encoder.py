@@ -25,6 +25,7 @@ from sparkdl.data.tabular.frequencies import Frequencies, summarize_frequencies
 from sparkdl.data.tabular.kinds.base import Feature, Kind, TableColumn, UnusedCompanion
 from sparkdl.data.tabular.kinds.categories import Category, CategoryFeatureEncoder
 from sparkdl.data.tabular.kinds.events import Events
+from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder, NumberFeatureEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.stats import TableStats
@@ -42,7 +43,7 @@ class TableEncoder:
 
     Args:
         features: The fitted encoder of each column.
-        grows: Add new categories to the vocabularies when fine-tuning.
+        grows: Add new categories to the vocabularies, and bins to the numbers, when fine-tuning.
         statistics: The target statistics, which are the last input.
         value_counts: The (value, count) tables from which `fit` has just built the vocabularies. They are not saved.
         frequencies: A summary of those counts by column. It is saved, so that a resumed fit has the same sparse tables.
@@ -69,8 +70,8 @@ class TableEncoder:
         Args:
             columns: The feature columns.
             stats: Statistics of the training rows.
-            initial_encoder: Encoder of a model that is being fine-tuned. Its scaling is kept and its vocabularies are
-                extended.
+            initial_encoder: Encoder of a model that is being fine-tuned. Its scaling is kept, and its vocabularies and
+                numeric ranges are extended.
             spec: Supplies the defaults for rare categories and time trends.
             known_counts: Tables of (value, count) by column, which replace those in `stats`.
 
@@ -110,6 +111,8 @@ class TableEncoder:
             elif column.kind.is_refitted and not isinstance(previous, UnusedCompanion):
                 column = previous.column if column.origin else replace(column, scale=previous.column.scale)
                 features.append(column.kind.fit(column, own))
+            elif isinstance(previous, NumberFeatureEncoder | AsinhFeatureEncoder):
+                features.append(previous.extend(own))
             else:
                 features.append(previous)
             if own.counts is not None and (vocabulary := features[-1].index_vocabulary) is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from sparkdl._base.inputs import Inputs
@@ -54,6 +55,8 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
             loss = loss.for_network(built, info.shape, info.target_shape)
         model = Model(built, loss, info.shape)
         task.check_output_shape(loss, model.out_shape, info)
+        if info.threshold is not None and not task.takes_threshold(model, info):  # unlike the initial model
+            info = replace(info, threshold=None)
         chosen = tuple(metrics) or task.choose_metrics(loss)
         return model, MetricSet(loss, chosen, model.out_shape, positive=info.positive), info
     except ValueError as e:

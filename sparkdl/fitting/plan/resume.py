@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._base.inputs import Inputs
 from sparkdl._base.logs import inform, question
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.typing import Array
@@ -233,7 +232,9 @@ class StartingPoint:
         if self.known is None:
             return spec
         spec = get_label_kind(spec).inherit(spec, self.known.spec)
-        if self.checkpoint is not None and spec.tags:  # only fine-tuning may add tags
+        if self.checkpoint is not None:  # only fine-tuning may add classes or tags
+            spec = replace(spec, label_classes=self.known.spec.label_classes or spec.label_classes)
+        if self.checkpoint is not None and spec.tags:
             spec = replace(spec, tags=self.known.spec.tags or spec.tags)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
             spec = replace(spec, standardize=False)
@@ -641,12 +642,7 @@ def _describe_data_changes(old: DataInfo | None, new: DataInfo) -> list[str]:
 
 def _measure_vocabulary_growth(old: DataInfo | None, new: DataInfo) -> VocabularyGrowth:
     """Find the class and vocabulary sizes that have increased since the weights were trained."""
-    before, after = (len(each.classes or each.spec.tags) if each else 0 for each in (old, new))
-    classes = (before, after) if before else (0, 0)
-    values = frozenset[tuple[int, int]]()
-    if old is not None and isinstance(old.shape, Inputs) and isinstance(new.shape, Inputs):
-        pairs = zip(old.shape.parts, new.shape.parts, strict=True)
-        values = frozenset((a.size, b.size) for a, b in pairs if b.size > a.size)
-    if old is not None:
-        values = frozenset(get_task(new).list_grown_tables(get_task(old), columns=values))
-    return VocabularyGrowth(classes, values)
+    if old is None:
+        return VocabularyGrowth()
+    growth = VocabularyGrowth.measure(old, new)
+    return growth._replace(values=frozenset(get_task(new).list_grown_tables(get_task(old), columns=growth.values)))

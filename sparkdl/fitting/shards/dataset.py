@@ -159,6 +159,8 @@ def add_statistics(
     request: FitRequest, shards: Shards, backend: Backend, start: StartingPoint, inference: Inference
 ) -> None:
     """Add to `shards.info` the statistics that are computed from the written shards, in place."""
+    if start.known is not None:
+        shards.info = shards.info.inherit_decisions(start.known)  # type: ignore[misc]
     add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
     mark_later_rows(shards, backend, start, inference.adds_statistics)
     if request.encoding is None and not request.hints.is_scaled:

@@ -17,9 +17,9 @@ from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
-from sparkdl.nn import Layout
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
+from sparkdl.train.checkpoint.warm_start import VocabularyGrowth
 
 NETWORKS = ("slow", "fast", "average")
 PARTS = 3
@@ -83,10 +83,11 @@ def _measure_mixtures(
             yield values, float(sums[0, 2])
 
 
-def widen(params: Array, layout: Layout, model: TrainedModel) -> Array:
-    """Convert weights to the layout of `model`, from which they take the entries of new classes and categories."""
+def widen(params: Array, old: TrainedModel, model: TrainedModel) -> Array:
+    """Convert weights like those of `old` to the layout of `model`, which supplies new classes and categories."""
     widened = model.params.copy()
-    old = layout.view_by_name(params)
+    growth = VocabularyGrowth.measure(old.data, model.data)
+    tensors = old.model.layout.view_by_name(params)
     for name, view in model.model.layout.view_by_name(widened).items():
-        view[tuple(map(slice, old[name].shape))] = old[name]
+        growth.copy(name, tensors[name], view)
     return widened

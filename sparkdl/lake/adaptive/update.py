@@ -38,7 +38,7 @@ from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.groups import Frame
 from sparkdl.train.callbacks.base import Callback
-from sparkdl.train.checkpoint.warm_start import SavedWeights
+from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth
 from sparkdl.train.config import Training
 
 
@@ -131,14 +131,14 @@ class Updater:
 
     def update_networks(self, model: TrainedModel, networks: Array) -> tuple[TrainedModel, Array]:
         """Update the weights (3, P) of three networks like `model`. Return the slow model, and the new weights."""
-        layout = model.model.layout
         slow = self._update(model, networks[0], SLOW)
-        start, average = (widen(params, layout, slow) for params in networks[1:])
+        start, average = (widen(params, model, slow) for params in networks[1:])
         fast = self._update(slow, start + PULL * (slow.params - start), FAST)
-        # The fast network's rows are not a subset of the slow one's, so they may have added a class.
-        slow_params, average = (widen(params, slow.model.layout, fast) for params in (slow.params, average))
+        # The fast network's rows are not a subset of the slow one's, so they may have added a class or bins.
+        slow_params, average = (widen(params, slow, fast) for params in (slow.params, average))
         average += AVERAGING_RATE * (slow_params - average)
-        described = slow if fast.model.layout.size == slow.model.layout.size else fast
+        has_new_bins = bool(VocabularyGrowth.measure(slow.data, fast.data).bins)
+        described = fast if has_new_bins or fast.model.layout.size != slow.model.layout.size else slow
         return described, np.stack([slow_params, fast.params, average])
 
     def _update(self, model: TrainedModel, params: Array, memory: Memory) -> TrainedModel:

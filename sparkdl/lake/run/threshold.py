@@ -22,11 +22,17 @@ class ThresholdHeir:
     reasons: list[str] = field(default_factory=list)
 
     def apply(self, model: TrainedModel, holdout: Any) -> TrainedModel:
-        """Return the candidate `model` with the production model's decision threshold.
+        """Return the candidate `model` with the production model's positive class and decision threshold.
 
-        If that threshold was tuned for a precision, recall or cost goal, it is tuned again on the `holdout` rows.
+        If that threshold was tuned for a precision, recall or cost goal, it is tuned again on the `holdout` rows,
+        unless these are None.
         """
-        if self.production is None or (old := self.production.data.threshold) is None:
+        if self.production is None:
+            return model
+        old = self.production.data.threshold
+        data = model.data.inherit_decisions(self.production.data)
+        model = replace(model, data=replace(data, threshold=None))
+        if old is None:
             return model
         label = None if old.positive is None else self.production.scorer.classes[old.positive]
         try:
@@ -36,8 +42,9 @@ class ThresholdHeir:
             return model
         assert new is not None
         kept = replace(old, positive=new.positive)
+        is_tuned = kept.has_goal and holdout is not None
         try:
-            chosen = choose_threshold(model.evaluate, holdout, kept, MIN_POSITIVE_ROWS) if kept.has_goal else kept
+            chosen = choose_threshold(model.evaluate, holdout, kept, MIN_POSITIVE_ROWS) if is_tuned else kept
         except DataError as e:
             cause = str(e).partition(". ")[0].rstrip(".")  # the advice that follows is for callers of `with_threshold`
             self.warnings.append(f"the threshold stays at {old.value:.4g}, and may miss its goal (holdout: {cause})")

@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 import logging
 import posixpath
-from collections.abc import Iterable, Mapping
-from itertools import zip_longest
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, starmap, zip_longest
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
+from sparkdl.data import DataInfo
+from sparkdl.data.label_kinds.mixed import list_output_widths
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
+from sparkdl.nn.layers.tabular import NUMBERS
 from sparkdl.nn.transforms.torch_files import TORCH_SUFFIXES, read_state_dict
 from sparkdl.storage.files import Files
 from sparkdl.storage.outputs import find_complete_folder
@@ -32,25 +36,75 @@ SCALING = "sparkdl.scaling"  # in the metadata of the weights
 
 
 class VocabularyGrowth(NamedTuple):
-    """Classes and category values that the data has gained since the weights were trained.
+    """The classes, category values and bins that the data has gained since the weights were trained.
 
     Attributes:
-        classes: Old and new number of classes, which is the last axis of the output layer's parameters.
+        classes: Old and new number of outputs, which is the last axis of the output layer's parameters.
         values: Old and new size of each enlarged vocabulary, which is the first axis of its embedding table `E`.
+        outputs: With several labels, the new position of each old output.
+        zeros: The outputs of classes whose logit was implicitly 0, because their label had only two.
+        bins: If any numeric column has new bins, the positions of each binned column's edges among its old edges.
     """
 
     classes: tuple[int, int] = (0, 0)
     values: frozenset[tuple[int, int]] = frozenset()
+    outputs: Sequence[int] = ()
+    zeros: Sequence[int] = ()
+    bins: Sequence[Array] = ()
+
+    @classmethod
+    def measure(cls, old: DataInfo, new: DataInfo) -> VocabularyGrowth:
+        """Compare the data of a model with that of a model that fine-tunes it."""
+        before, after = (len(each.classes or each.spec.tags) for each in (old, new))
+        growth = cls((before, after) if before else (0, 0))
+        if old.spec.label_tasks and old.spec.label_tasks == new.spec.label_tasks:
+            growth = cls._measure_outputs(list_output_widths(old.spec), list_output_widths(new.spec))
+        if not (isinstance(old.preprocess, TableEncoder) and isinstance(new.preprocess, TableEncoder)):
+            return growth
+        pairs = list(zip(old.preprocess.used_features, new.preprocess.used_features, strict=True))
+        sizes = [(a.input_spec.size, b.input_spec.size) for a, b in pairs]
+        edges = [(a.knots, b.knots) for a, b in cast(Any, pairs) if a.input_spec.bins]
+        if not all(starmap(np.array_equal, edges)):
+            growth = growth._replace(bins=[np.interp(b, a, np.arange(len(a))) for a, b in edges])
+        return growth._replace(values=frozenset((a, b) for a, b in sizes if b > a))
+
+    @classmethod
+    def _measure_outputs(cls, old: Sequence[int], new: Sequence[int]) -> VocabularyGrowth:
+        starts = list(accumulate(new[:-1], initial=0))
+        zeros = [start for start, a, b in zip(starts, old, new, strict=True) if a == 1 < b]
+        outputs = [start + (start in zeros) + i for start, width in zip(starts, old, strict=True) for i in range(width)]
+        return cls((sum(old), sum(new)), outputs=outputs, zeros=zeros)
 
     def explains_shape_change(self, name: str, old: tuple[int, ...], new: tuple[int, ...]) -> bool:
-        """Return whether new classes and category values account for a parameter's change of shape."""
+        """Return whether the growth accounts for a parameter's change of shape."""
         if len(old) != len(new) or old == new:
             return False
         first = (old[0], new[0]) in self.values and name.endswith("/E")
         last = (old[-1], new[-1]) == self.classes and self.classes[1] > self.classes[0]
         explained = {0} if first else set[int]()
         explained |= {len(old) - 1} if last else set()
+        explained |= {1} if self._holds_bins(name) else set()
         return all(a == b or i in explained for i, (a, b) in enumerate(zip(old, new, strict=True)))
+
+    def copy(self, name: str, old: Array, new: Array) -> None:
+        """Copy a parameter into its grown form, in place. The entries of new classes and values are left as they are.
+
+        A new bin starts with the weights 0, so the network computes what it did when it clipped the column.
+        """
+        if self._holds_bins(name):
+            new[:, :-1] = 0
+            new[:, -1] = old[:, -1]  # of missing values
+            for j, edges in enumerate(self.bins):
+                overlaps = np.diff((edges[:, None] - np.arange(old.shape[1] - 1)).clip(0, 1), axis=0)
+                new[j, : len(overlaps)] = overlaps @ old[j, :-1]
+        elif self.outputs and old.shape[-1:] != new.shape[-1:]:
+            new[..., self.zeros] = 0
+            new[(*map(slice, old.shape[:-1]), self.outputs)] = old
+        else:
+            new[tuple(map(slice, old.shape))] = old
+
+    def _holds_bins(self, name: str) -> bool:
+        return bool(self.bins) and name.split("/")[-2:] == [NUMBERS, "w"]
 
 
 NO_GROWTH = VocabularyGrowth()
@@ -154,8 +208,8 @@ def copy_tensors_into(
 ) -> None:
     """Check that saved tensors have the model's parameter names and shapes, then copy them into the flat `params`.
 
-    `path` names the tensors' source in error messages. `vocabulary_growth` allows larger shapes for new classes and
-    categories.
+    `path` names the tensors' source in error messages. `vocabulary_growth` allows larger shapes for new classes,
+    categories and bins.
     """
     shapes = {name: t.shape for name, t in tensors.items()}
     expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
@@ -165,7 +219,7 @@ def copy_tensors_into(
     check_parameter_shapes(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)
     _check_float_dtypes(path, tensors)
     for name, view in layout.view_by_name(params).items():
-        view[tuple(map(slice, tensors[name].shape))] = tensors[name]
+        vocabulary_growth.copy(name, tensors[name], view)
 
 
 def _check_float_dtypes(path: str, tensors: Mapping[str, Array]) -> None:

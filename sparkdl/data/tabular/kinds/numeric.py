@@ -38,6 +38,8 @@ MIN_ROWS_PER_VALUE = 100  # average from which an adaptive column gets a bin per
 MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
 ASINH_WIDTH = 3.0  # in upper quartiles of the distances from the median
 CONSTANT_WIDTH = 1e-3  # relative to the value of a constant column
+MIN_OUTSIDE_SHARE = 0.01  # of the rows, from which fine-tuning extends a range, as it does for MIN_ROWS_PER_VALUE rows
+MAX_EXTENDED_BINS = 512  # beyond which adjacent bins merge, unless the column's own limit is over half of that
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class Number(Kind):
             quantile bin plus a fraction, or -1 if missing; tabular networks learn an embedding per bin. "asinh"
             gives [standardized value, 1], or [0, 0] if missing, after a transform that is linear near the median and
             logarithmic in the tails.
-        bins: Number of quantile bins.
+        bins: Number of quantile bins. Fine-tuning adds bins for values beyond their range.
         decimal: Decimal mark of numbers given as strings. With ",", dots separate thousands, as in 1.234,5.
         adaptive: Treat `bins` as an upper bound. A column gets a bin per value if its values repeat often, and at most
             32 bins otherwise.
@@ -185,7 +187,7 @@ class NumberFeatureEncoder(Feature):
         fill: Replacement for missing values.
         low: Smallest sampled training value, after `hide_rare_numbers`.
         high: Largest such value.
-        knots: Bin edges.
+        knots: Bin edges. After fine-tuning, they may reach beyond `low` and `high`.
         ranks: Standardized rank of each bin edge, for quantile scaling.
     """
 
@@ -218,11 +220,30 @@ class NumberFeatureEncoder(Feature):
         ranks = compute_bin_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
         return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
 
+    def extend(self, stats: ColumnStats) -> NumberFeatureEncoder:
+        """Return the encoder with further bins for the rows beyond its edges, which it would otherwise clip."""
+        kind = cast(Number, self.column.kind)
+        if kind.scale not in ("bins", "quantile"):
+            return self
+        x = weigh_values(hide_rare_numbers(stats.sample, stats.min_stored_rows), stats.weights)
+        below = _bin_beyond(self.knots[0], x[x < self.knots[0]], len(x))
+        above = _bin_beyond(self.knots[-1], x[x > self.knots[-1]], len(x))
+        kept = np.arange(len(self.knots))
+        # A column that grows with time would gain bins in every update.
+        if len(below) + len(above) and len(kept) > max(MAX_EXTENDED_BINS, 2 * kind.bins):
+            kept = np.union1d(kept[::2], kept[-1])
+        ranks = self.ranks
+        if kind.scale == "quantile":  # a bin spans as many ranks as it would if all rows were new
+            step = math.sqrt(12) / base.COARSE_BINS
+            lower, upper = (step * np.arange(1, len(edges) + 1) for edges in (below, above))
+            ranks = np.r_[ranks[0] - lower[::-1], ranks[kept], ranks[-1] + upper]
+        return replace(self, knots=np.r_[below, self.knots[kept], above], ranks=ranks)
+
     @property
     def input_spec(self) -> Input:
         kind = cast(Number, self.column.kind)
         if kind.scale == "bins":
-            return Input(self.column.name, (2,), bins=len(self.knots) - 1 if kind.adaptive else kind.bins)
+            return Input(self.column.name, (2,), bins=max(len(self.knots) - 1, 0 if kind.adaptive else kind.bins))
         return Input(self.column.name, (1,))
 
     def encode(self, stored: Array) -> Array:
@@ -323,6 +344,11 @@ class AsinhFeatureEncoder(Feature):
         unscaled = cls(column, center, width, 0.0, 1.0, float(x.min()), float(x.max()), is_empty)
         values = np.sort(unscaled.encode(x)[:, 0])  # so that the sums do not depend on the order of the rows
         return replace(unscaled, mean=float(values.mean()), std=float(values.std()) or 1.0)
+
+    def extend(self, stats: ColumnStats) -> AsinhFeatureEncoder:
+        """Return the encoder with a range of decoded values that includes the new rows."""
+        x = np.r_[hide_rare_numbers(stats.sample, stats.min_stored_rows), self.low, self.high]
+        return replace(self, low=float(np.nanmin(x)), high=float(np.nanmax(x)))
 
     @property
     def input_spec(self) -> Input:
@@ -437,6 +463,14 @@ class SequenceFeatureEncoder(Feature):
         present = graph.cast_mask(graph.emit("Not", null))
         z = _emit_standardization(graph, x, self.mean, self.std)
         return graph.concatenate(graph.emit("Where", null, 0.0, z), present)
+
+
+def _bin_beyond(end: float, outside: Array, rows: int) -> Array:
+    """Return the further edges for the values beyond the outermost edge `end`, in proportion to their share of rows."""
+    if len(outside) <= min(MIN_OUTSIDE_SHARE * rows, MIN_ROWS_PER_VALUE):
+        return np.empty(0)
+    edges = compute_bin_edges(np.append(outside, end), math.ceil(base.COARSE_BINS * len(outside) / rows))
+    return np.asarray(edges[edges != end])
 
 
 def is_plain_number(value: Any) -> bool:
