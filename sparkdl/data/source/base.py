@@ -135,6 +135,10 @@ class Source(ABC):
         """Return the first values of scalar columns. On Spark, numbers may become strings, and strings are cut."""
 
     @abstractmethod
+    def seek_values(self, names: Sequence[str], missing: Sequence[str]) -> dict[str, pa.Array]:
+        """Return the first MIN_PRESENT values of scalar columns that are not null or `missing`, as trimmed strings."""
+
+    @abstractmethod
     def sample_rows(self, names: Sequence[str], count: int, *, lengths: bool = False) -> list[Sequence[Any]]:
         """Return the first rows in which no named column is null. With `lengths`, each list becomes its length."""
 

@@ -21,7 +21,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.io.normalize import decode_arrow_encodings, find_present_values
+from sparkdl.data.io.normalize import decode_arrow_encodings, find_present_values, trim_and_mask_missing
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
@@ -32,7 +32,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.source.base import Broadcast, Source, Tally
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.detection import SAMPLE_ROWS
+from sparkdl.data.text.detection import MIN_PRESENT, SAMPLE_ROWS
 
 
 class LocalSource(Source):
@@ -130,6 +130,16 @@ class LocalSource(Source):
             name: pa.concat_arrays([decode_arrow_encodings(batch[name]) for batch in batches] or [pa.nulls(0)])
             for name in names
         }
+
+    def seek_values(self, names: Sequence[str], missing: Sequence[str]) -> dict[str, pa.Array]:
+        found = dict.fromkeys(names, pa.array([], pa.string()))
+        for batch in self.iterate_batches(names):
+            for name in (name for name in names if len(found[name]) < MIN_PRESENT):
+                texts = trim_and_mask_missing(decode_arrow_encodings(batch[name]), missing).drop_null()
+                found[name] = pa.concat_arrays([found[name], texts[: MIN_PRESENT - len(found[name])]])
+            if min(map(len, found.values())) == MIN_PRESENT:
+                break
+        return found
 
     def sample_rows(self, names: Sequence[str], count: int, *, lengths: bool = False) -> list[Sequence[Any]]:
         rows: list[Sequence[Any]] = []

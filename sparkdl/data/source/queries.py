@@ -10,13 +10,21 @@ import pyarrow as pa
 
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type
 from sparkdl.data.io.in_memory import convert_vectors
+from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.ml_attributes import count_declared_entries
 from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
-from sparkdl.data.text.detection import MIN_SPARSE_SIZE, detect_text_or_sparse_vector
+from sparkdl.data.text.detection import MIN_PRESENT, MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 
 VECTOR_ROWS = 10  # which show the size and the density
+
+
+def complete_samples(source: Source, first: Mapping[str, pa.Array], missing: Sequence[str]) -> dict[str, pa.Array]:
+    """Return the `first` values of scalar columns, or for a column that mostly lacks them, its first present ones."""
+    present = {name: trim_and_mask_missing(values, missing).drop_null() for name, values in first.items()}
+    sparse = [name for name in first if len(present[name]) < MIN_PRESENT and len(first[name]) == SAMPLE_ROWS]
+    return {**first, **(source.seek_values(sparse, missing) if sparse else {})}
 
 
 def read_vectors(source: Source, name: str, count: int = VECTOR_ROWS) -> pa.Array:

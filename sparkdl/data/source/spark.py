@@ -31,10 +31,10 @@ from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.libsvm import get_libsvm_sizes, resize_libsvm_columns
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parquet_types import read_footer_schema
-from sparkdl.data.spark.sampling import MAX_CHARS, read_columns, sample_strings
+from sparkdl.data.spark.sampling import MAX_CHARS, read_columns, sample_strings, seek_strings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.detection import SAMPLE_ROWS
+from sparkdl.data.text.detection import MIN_PRESENT, SAMPLE_ROWS
 from sparkdl.data.text.encoders import drop_unread_weights
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_default_parallelism
@@ -60,7 +60,7 @@ class _Results:
 
     Attributes:
         sample: The latest result of `read_sample` with the default size.
-        values: The results of `sample_values` by column.
+        values: The results of `sample_values` or `seek_values` by column.
         count: The number of rows.
     """
 
@@ -135,6 +135,12 @@ class SparkSource(Source):
     def sample_values(self, names: Sequence[str]) -> dict[str, pa.Array]:
         values = self._results.values
         values |= sample_strings(self.rows, [name for name in names if name not in values])
+        return {name: values[name] for name in names}
+
+    def seek_values(self, names: Sequence[str], missing: Sequence[str]) -> dict[str, pa.Array]:
+        values = self._results.values
+        unsought = [name for name in names if name not in values or len(values[name]) > MIN_PRESENT]
+        values |= seek_strings(self.rows, unsought, missing)
         return {name: values[name] for name in names}
 
     def sample_rows(self, names: Sequence[str], count: int, *, lengths: bool = False) -> list[Sequence[Any]]:

@@ -10,7 +10,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import quote_name, select_numbered
-from sparkdl.data.text.detection import SAMPLE_ROWS
+from sparkdl.data.text.detection import MIN_PRESENT, SAMPLE_ROWS
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.waits import watch_jobs
@@ -29,6 +29,25 @@ def sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
             rows = source.selectExpr(*cut).take(SAMPLE_ROWS)
         samples |= {name: pa.array([row[i] for row in rows], pa.string()) for i, name in enumerate(group)}
     return samples
+
+
+def seek_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, pa.Array]:
+    """Return the first MIN_PRESENT values of the named columns that are not null or `missing`, as strings.
+
+    The columns share a job, which stops once it has enough values for all. The sparser ones are then sought again.
+    """
+    found: dict[str, pa.Array] = {}
+    while group := [name for name in names if name not in found][:JOB_COLUMNS]:
+        cut = ", ".join(f"trim(substring(cast(c{i} as string), 1, {MAX_CHARS}))" for i in range(len(group)))
+        most = 2 * MIN_PRESENT * len(group)
+        with read_columns(df, group) as source:
+            cells = source.selectExpr(f"posexplode(array({cut}))").dropna()
+            rows = cells.where(~cells["col"].isin([*missing])).take(most)
+        for i, name in enumerate(group):
+            texts = [text for position, text in rows if position == i]
+            if len(texts) >= MIN_PRESENT or len(rows) < most:
+                found[name] = pa.array(texts[:MIN_PRESENT], pa.string())
+    return found
 
 
 @contextmanager

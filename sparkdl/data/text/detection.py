@@ -17,7 +17,11 @@ from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 
 SAMPLE_ROWS = 1000
+MIN_PRESENT = 200  # values of a column, which are sought in later rows if the sample has fewer
 MIN_VALUES = 20
+MIN_TITLES = 100
+MIN_TITLE_SHARE = 0.8  # of distinct values
+MAX_WORD_SHARE = 0.9  # of the titles
 STOCK_SHARE = 0.01  # of the rows, from which a value is a stock answer
 MIN_STOCK_ROWS = 5
 MAX_CHARS = 200  # of each value that are examined
@@ -48,6 +52,21 @@ def detect_text_or_sparse_vector(sample: pa.ChunkedArray, missing: Sequence[str]
     stock_rows = max(MIN_STOCK_ROWS, STOCK_SHARE * len(texts))
     others = Counter({text: rows for text, rows in counts.items() if rows < stock_rows})
     return Text() if _is_free_text(counts) or _is_free_text(others) else None
+
+
+def are_titles(sample: pa.Array, missing: Sequence[str] = ("",)) -> bool:
+    """Return whether short strings hardly repeat while their words do, as in "Acme red shirt 42".
+
+    A word that nearly all of them have, as in "New order 42", tells no rows apart.
+    """
+    texts = trim_and_mask_missing(sample, missing).drop_null()
+    distinct = texts.unique().to_pylist()
+    if len(distinct) < max(MIN_TITLES, MIN_TITLE_SHARE * len(texts)):
+        return False
+    titles = [{word for word in text[:MAX_CHARS].lower().split() if word[0].isalpha()} for text in distinct]
+    counts = Counter(word for title in titles for word in title)
+    shared = {word for word, rows in counts.items() if MIN_STOCK_ROWS <= rows <= MAX_WORD_SHARE * len(titles)}
+    return 2 * sum(len(title) > 1 and not shared.isdisjoint(title) for title in titles) > len(titles)
 
 
 def _is_free_text(counts: Counter[str]) -> bool:

@@ -29,6 +29,9 @@ AMOUNT_WORDS = re.compile(
 MAX_OWN_DISTANCE = 0.75  # between rows of one class, relative to that between any rows
 MAX_VALUES = 1024  # of an array feature that are compared, and buckets of hashed words
 MIN_TREND = 0.9  # a feature that only splits the classes into two halves has the correlation 0.87
+MIN_REPEATS = 3  # rows per label, below which the means of a feature are too noisy to show a trend
+MIN_RANK_CORRELATION = 0.5
+MIN_STANDARD_ERRORS = 4
 
 
 def holds_classes(
@@ -60,6 +63,8 @@ def holds_classes(
         texts = [_count_words(rows[each.name].to_pylist()) for each in columns if each.kind == "text"]
         if any(_has_trend(x, y, counts) for x in (*numbers, *texts)):
             return False
+        if len(y) < MIN_REPEATS * len(counts) and any(_correlates_by_rank(x, y) for x in numbers):
+            is_named = False  # such as counts of "species"
     labels = read_labels()
     if any(label % 1 for label in labels) or not (is_named or are_class_numbers(labels)):
         return False
@@ -97,6 +102,13 @@ def _has_trend(x: Array, y: Array, counts: Array) -> bool:
     means = _average_by_label(x - x[0], y, counts)  # a constant becomes exactly 0
     ranks = np.linspace(-1, 1, len(counts))
     return bool((abs(ranks @ means) / len(counts) > MIN_TREND * ranks.std() * means.std(axis=0)).any())
+
+
+def _correlates_by_rank(x: Array, y: Array) -> bool:
+    """Return whether a column of `x` clearly rises or falls with the labels `y`, in Spearman's sense."""
+    least = max(MIN_RANK_CORRELATION, MIN_STANDARD_ERRORS / len(y) ** 0.5)
+    ranks = (np.searchsorted(np.sort(each), each) for each in x.T)
+    return any(each.any() and abs(np.corrcoef(each, y)[0, 1]) > least for each in ranks)
 
 
 def _lack_order(numbers: Sequence[Array], y: Array, counts: Array) -> bool:

@@ -44,6 +44,7 @@ FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
 OTHER_CODE = rf"{CODE}|^\d+(\.\d+){{2,}}$|^\+?\d+( \d+){{2,}}$|^[A-Z]\d+(\.\d+)?$"
 MIN_SHARE = 0.9  # of the values
 MAX_CODE_SHARE = 0.005
+MAX_MONTH_STEP = 6
 
 
 def look_like_dates(texts: pa.Array) -> bool:
@@ -105,6 +106,9 @@ def _reread_dates(name: str, texts: pa.Array, adapts: bool) -> Kind | None:
     if is_bad[best].mean() > 1 - MIN_SHARE:
         raise _build_error(name, texts, "dates in mixed or unknown formats", [], is_bad[best])
     rivals = [e for e in readings if is_bad[e].sum() == is_bad[best].sum() and (readings[e] != readings[best]).any()]
+    monthly = [each for each in (best, *rivals) if _are_months(readings[each][~is_bad[each]])]
+    if monthly and all((readings[each] == readings[monthly[0]]).all() for each in monthly):
+        best, rivals = monthly[0], []
     if adapts and not rivals:
         if ending:
             inform(log, "column %r is read as times. Any text after them, such as a zone name, is ignored", name)
@@ -112,6 +116,16 @@ def _reread_dates(name: str, texts: pa.Array, adapts: bool) -> Kind | None:
         return (Time() if has_clock else Time(("weekday", "yearday"))).with_format(best)
     options = [{"kind": "time", "format": each} for each in (best, *rivals)]
     raise _build_error(name, texts, "dates of an ambiguous format" if rivals else "dates", options, is_bad[best])
+
+
+def _are_months(times: Array) -> bool:
+    """Return whether times mark successive months or quarters beyond one year, always on the same day of the month."""
+    days = np.unique(times // DAY).astype("datetime64[D]")
+    months = days.astype("datetime64[M]")
+    steps = np.diff(months).astype(int)
+    if len(steps) < 2 or len(np.unique(days - months)) > 1 or months[0].item().year == months[-1].item().year:
+        return False
+    return bool(steps.max() <= min(2 * np.median(steps), MAX_MONTH_STEP))
 
 
 def _read_times(name: str, texts: pa.Array, value_format: str) -> Array:
