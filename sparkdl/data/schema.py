@@ -34,7 +34,8 @@ from sparkdl.data.storage_fields import (
     choose_storage_dtype,
     get_max_float,
 )
-from sparkdl.data.tabular.columns import align_column_types, build_record_dtype, resolve_column_encoding
+from sparkdl.data.tabular.column_types import resolve_column_encoding
+from sparkdl.data.tabular.columns import align_column_types, build_record_dtype
 from sparkdl.data.tabular.companions import add_companions
 from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.data.tabular.kinds.tensors import unnest

@@ -20,7 +20,6 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config.load import convert_argument_to_config
-from sparkdl.data.tabular.event_shuffles import shuffle_matches
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.table_scoring import MAX_ROWS
 from sparkdl.storage.figures import save_figure
@@ -159,13 +158,15 @@ def _sum_metrics_with_shuffled_features(
         metrics.update(acc[0], z, y, w)
         rng = np.random.default_rng((seed, shard, seen))
         step = max(1, min(MAX_ROWS, scorer.max_rows_per_chunk // 4) // len(x))  # shuffles that are scored together
+        encoded = list(getattr(scorer.data.preprocess, "iter_slices", tuple)())
         for start in range(0, len(shuffles), step):
             group = shuffles[start : start + step]
             shuffled = np.tile(x, (len(group), 1, 1))
             for copy, (name, at) in zip(shuffled, group, strict=True):
                 copy[:, at] = x[rng.permutation(len(x))[:, None], at]
                 refresh_statistics(scorer.data, copy)
-                shuffle_matches(scorer.data.preprocess, copy, name, rng)
+                for feature, own in encoded:
+                    feature.shuffle_derived(copy[:, own], name, rng)
             outputs = np.repeat(z[None], len(group), axis=0)
             is_changed = (shuffled != x).any(axis=2) | scorer.model.net.has_varying_outputs  # which pads to a batch
             outputs[is_changed] = predict(shuffled[is_changed])

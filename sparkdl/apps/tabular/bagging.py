@@ -14,7 +14,6 @@ from sparkdl.apps.tabular.bags import Bagging
 from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
 from sparkdl.data import DataInfo
-from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.fitting.arguments.presets import SAVED_BAGS
 from sparkdl.fitting.defaults.constraints import Constraints
@@ -108,7 +107,7 @@ class BaggingRules:
         """Count the networks of a new model whose hyperparameters are all left to the defaults."""
         info = fit_spec.info
         has_enough_rows = info.train_rows + info.valid_rows >= MIN_BAGGED_ROWS
-        events = sum(each.mean_length for each in list_event_encoders(info.preprocess))
+        events = sum(each.mean_length for each in getattr(info.preprocess, "features", ()))
         bags = BAGS if events < MANY_EVENTS else SLOW_BAGS
         return bags if self.constraints.suits_large_batches and is_small_fit(fit_spec) and has_enough_rows else 1
 
@@ -169,7 +168,7 @@ class BaggingRules:
 def fits_in_one_task(info: DataInfo) -> bool:
     """Return whether the table is small enough to be copied to every task."""
     rows = info.train_rows + info.valid_rows
-    event_values = sum(each.mean_bytes for each in list_event_encoders(info.preprocess)) // 8
+    event_values = sum(each.mean_bytes for each in getattr(info.preprocess, "features", ())) // 8
     values = rows * (math.prod(info.shape) + math.prod(info.target_shape) + event_values)
     return info.train_rows <= MANY_ROWS and values <= MAX_VALUES
 

@@ -13,7 +13,6 @@ from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.fitting.defaults import large_batch
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.holdout import fill_validation
@@ -83,7 +82,8 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
     classes = get_task(info).count_classes(info)
     scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
     # A history is so detailed that the network would memorize few rows by it.
-    decay = min(max(EVENT_DECAY / math.sqrt(rows), 0.1), 1.0) if list_event_encoders(info.preprocess) else 0.1
+    has_events = any(kind.fields for kind in info.spec.columns.values())
+    decay = min(max(EVENT_DECAY / math.sqrt(rows), 0.1), 1.0) if has_events else 0.1
     preset = Hyperparameters(
         members=4 if rows < FEW_ROWS else 2,
         hidden=192 if classes > MANY_CLASSES else 128,

@@ -9,7 +9,6 @@ from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.events import Events
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.fitting.defaults import large_batch
@@ -57,10 +56,10 @@ def has_finetuned_encoder(spec: DataSpec) -> bool:
 def needs_text_defaults(spec: DataSpec) -> bool:
     """Return whether the data has a fine-tuned encoder, or nothing but text, images and sparse vectors.
 
-    Events, and the numbers in a sparse vector, count as other columns.
+    Histories of events, and the numbers in a sparse vector, count as other columns.
     """
     kinds = [spec.columns.get(name) for name in spec.features]
-    has_others = any(kind is None or not kind.is_variable_length or isinstance(kind, Events) for kind in kinds)
+    has_others = any(kind is None or not kind.is_unstructured for kind in kinds)
     return has_finetuned_encoder(spec) or not (has_others or has_vector_numbers(spec.columns))
 
 

@@ -25,7 +25,7 @@ from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.large_batch import BatchRule
 from sparkdl.fitting.recipes.base import Recipe
 from sparkdl.fitting.recipes.inputs import InputRecipe
-from sparkdl.nn import EventPooling, Layer
+from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.checkpoint.reader import Checkpoint
@@ -47,8 +47,8 @@ class TextInputs(InputRecipe):
     def specialize(self, recipe: Recipe, info: DataInfo) -> Recipe:
         assert isinstance(recipe, DefaultRecipe)
         preset = recipe.preset
-        layers = networks.build_input_layers_by_column(info)
-        columns = [name for name, layer in layers.items() if not isinstance(layer, EventPooling)]
+        kinds = info.spec.columns
+        columns = [name for name in networks.build_input_layers_by_column(info) if kinds[name].is_unstructured]
         if preset.args.get("bags", 1) != 1 and columns:
             raise ConfigError(
                 f"model.bags must be 1 with n-grams, sparse vectors or a fine-tuned encoder; got {preset.args['bags']} "

@@ -9,10 +9,10 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.omissions import apply_default
-from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.audio import Audio
-from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.base import Kind, TableColumn
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
 from sparkdl.data.tabular.kinds.events import Events, holds_events
@@ -46,6 +46,12 @@ KINDS: dict[str, type[Kind]] = {
     "padded_tensor": PaddedTensor,
     "raw_string": RawString,
 }
+# The settings that `kind_to_json` omits if they are empty.
+OPTIONAL_KEYS = (
+    "format", "markers", "unit", "needs_unit", "period", "amounts", "numbers", "head", "joined", "lora_rank",
+    "allow_nan", "keeps_last", "kinds", "lenient", "caseless", "_reads_whole_text", "_default_words",
+)  # fmt: skip
+PARSING_KEYS = ("kind", "format", "decimal", "markers", "unit", "needs_unit", "period", "amounts")
 
 
 def pins_default_count(kind: Kind) -> bool:
@@ -57,8 +63,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
-    optional = "format", "markers", "unit", "period", "amounts", "numbers", "head", "joined", "lora_rank"
-    for key in (*optional, "allow_nan", "needs_unit", "keeps_last", "_reads_whole_text", "_default_words"):
+    for key in OPTIONAL_KEYS:
         if key in values and not values[key]:
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":
@@ -71,6 +76,11 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     if pins_default_count(kind):
         values["has_min_count"] = True
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
+
+
+def describe_parsing(kind: Kind) -> dict[str, Any]:
+    """Return the part of `kind_to_json` that decides how values are parsed, and not how they are encoded."""
+    return {key: value for key, value in kind_to_json(kind).items() if key in PARSING_KEYS and value != "."}
 
 
 def kind_from_json(data: Mapping[str, Any]) -> Kind:
@@ -108,6 +118,20 @@ def has_same_encoding(a: Kind, b: Kind) -> bool:
     zone, the time zone of `b` is ignored.
     """
     return type(a) is type(b) and a.inherit(b) == b
+
+
+def resolve_column_encoding(
+    name: str, arrow_type: pa.DataType, declared: Kind | None, default_number_encoding: Number | None
+) -> TableColumn:
+    """Determine a feature column's encoding from the user's declaration, or else from its Arrow type.
+
+    Raise DataError if the declared encoding does not support the Arrow type.
+    """
+    arrow_type = get_logical_type(arrow_type)
+    chosen = declared or infer_column_kind(name, arrow_type)
+    if declared is None and default_number_encoding is not None and isinstance(chosen, Number):
+        chosen = default_number_encoding
+    return chosen.resolve_column(name, arrow_type)
 
 
 def infer_column_kind(name: str, arrow_type: pa.DataType) -> Kind:

@@ -1,4 +1,4 @@
-"""Determine the encoding, value type and storage dtype of each tabular feature column."""
+"""Determine the value type and storage dtype of each tabular feature column."""
 
 from __future__ import annotations
 
@@ -8,24 +8,8 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import get_element_type, get_logical_type
-from sparkdl.data.tabular.column_types import infer_column_kind
-from sparkdl.data.tabular.kinds.base import Kind, TableColumn
-from sparkdl.data.tabular.kinds.numeric import Number
-
-
-def resolve_column_encoding(
-    name: str, arrow_type: pa.DataType, declared: Kind | None, default_number_encoding: Number | None
-) -> TableColumn:
-    """Determine a feature column's encoding from the user's declaration, or else from its Arrow type.
-
-    Raise DataError if the declared encoding does not support the Arrow type.
-    """
-    arrow_type = get_logical_type(arrow_type)
-    chosen = declared or infer_column_kind(name, arrow_type)
-    if declared is None and default_number_encoding is not None and isinstance(chosen, Number):
-        chosen = default_number_encoding
-    return chosen.resolve_column(name, arrow_type)
+from sparkdl.data.io.arrow import get_element_type
+from sparkdl.data.tabular.kinds.base import TableColumn
 
 
 def align_column_types(

@@ -12,7 +12,9 @@ from sparkdl._base.inputs import Input, join_histories, split_histories
 from sparkdl._base.typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.stats.quantiles import hide_rare_numbers
+from sparkdl.data.tabular.event_fields import Field
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, State, TableColumn
+from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.vocabulary import Vocabulary
 
 MAX_VALUES = 1000  # of a field that get an embedding
@@ -32,6 +34,8 @@ class EventFields(Protocol):
     numbers: tuple[str, ...]
     categories: tuple[str, ...]
     matches: tuple[tuple[str, str], ...]
+
+    def get_field(self, key: str) -> Field: ...
 
 
 class Scaling(NamedTuple):
@@ -144,7 +148,6 @@ class EventsFeatureEncoder(Feature):
 
     @property
     def mean_bytes(self) -> int:
-        """The approximate size of an encoded history."""
         return 4 * self.mean_length * (self._kind.stored_width + len(self.units))
 
     def encode(self, stored: Array) -> Array:
@@ -162,10 +165,27 @@ class EventsFeatureEncoder(Feature):
             start += vocabulary.size
         return np.array(split_histories(np.stack(columns, axis=1, dtype=np.float32), lengths), object)[:, None]
 
+    def find_hashed_category(self, text: str) -> list[str]:
+        spellings = pa.array([text, text.lower(), text.upper()])
+        known = zip(self._kind.categories, (each.values.to_numpy(False) for each in self.vocabularies), strict=True)
+        return [key for key, codes in known if {*self._kind.get_field(key).read_codes(spellings)} & {*codes}]
+
+    def shuffle_derived(self, x: Array, column: str, rng: np.random.Generator) -> None:
+        kind = self._kind
+        # An encoded event is [distances, numbers with their flags, category indices].
+        starts = np.cumsum([len(self.units), *(1 + each.has_gaps for each in self.scalings)])
+        for i in (i for i, (_, other) in enumerate(kind.matches) if other == column):
+            number = len(kind.age_fields) + len(kind.numbers) + i
+            own = [bool(kind.age_fields) + i, *range(starts[number], starts[number + 1])]
+            events, lengths = join_histories(x[:, 0], starts[-1] + len(self.vocabularies))
+            events = events.copy()
+            events[:, own] = rng.permutation(events[:, own])
+            x[:, 0] = np.array(split_histories(events, lengths), object)
+
     def describe(self) -> str:
         kind = self._kind
         matches = "".join(f", {field} compared with column {column!r}" for field, column in kind.matches)
-        return f"up to {kind.length} latest events with the fields {', '.join(kind.fields)}{matches}"
+        return f"up to {kind.length} latest events with the fields {', '.join(dict.fromkeys(kind.fields))}{matches}"
 
     def choose_baseline(self) -> object:
         return []
@@ -190,7 +210,7 @@ def _split_fields(kind: EventFields, x: Array) -> tuple[list[Array], list[Array]
     first_code = first_match + len(kind.matches)
     first_mark = first_code + len(kind.categories)
     matches = [
-        (differences != 0).astype(x.dtype) if field in kind.categories else differences
+        (differences != 0).astype(x.dtype) if isinstance(kind.get_field(field).kind, Category) else differences
         for (field, _), differences in zip(kind.matches, columns[first_match:], strict=False)
     ]
     ages = columns[:1] if kind.age_fields else []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -13,8 +14,9 @@ from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.kinds.base import Markers
-from sparkdl.data.tabular.kinds.events import Events, flatten_events
+from sparkdl.data.tabular.event_fields import flatten_events, match_fields
+from sparkdl.data.tabular.kinds.base import Kind, Markers
+from sparkdl.data.tabular.kinds.events import Events
 
 POSITION = "__position"  # a field that follows each event through the sorting and the truncation
 
@@ -33,27 +35,31 @@ class KeptEvents(NamedTuple):
     ages: Array
 
 
-def select_events(kind: Events, name: str, rows: pa.RecordBatch, missing: Markers = ()) -> KeptEvents:
+def select_events(kind: Kind, name: str, rows: pa.RecordBatch, missing: Markers = ()) -> KeptEvents:
     """Select the events that the model reads from the column `name`. `rows` must also have the column `kind.time`."""
+    assert isinstance(kind, Events)
     lists = decode_arrow_encodings(rows.column(name))
     fields, row = flatten_events(lists) if is_list(lists.type) else ({}, np.empty(0, int))
+    fields = match_fields(fields, kind.fields)
     starts = np.searchsorted(row, np.arange(len(rows) + 1))
-    ordering = Events(kind.time, kind.length, numbers=(POSITION,), times=kind.times, age=kind.age)
+    ordering = replace(kind, numbers=(POSITION,), categories=(), matches=())
     numbered = fields | {POSITION: pa.array(np.arange(len(row)) - starts[row])}
     x, lengths = join_histories(store_events(ordering, name, numbered, starts, rows, missing), ordering.stored_width)
     kept = starts[:-1].repeat(lengths) + x[:, len(kind.age_fields)].astype(int)
     ages = x[:, 0] if kind.age_fields else np.full(len(x), np.nan)
-    return KeptEvents({key: values.take(kept) for key, values in fields.items() if key in kind.fields}, row[kept], ages)
+    return KeptEvents({key: values.take(kept) for key, values in fields.items()}, row[kept], ages)
 
 
 def store_events(
-    kind: Events, name: str, fields: Mapping[str, pa.Array], starts: Array, rows: pa.RecordBatch, missing: Markers
+    kind: Kind, name: str, fields: Mapping[str, pa.Array], starts: Array, rows: pa.RecordBatch, missing: Markers
 ) -> Array:
     """Serialize a history (N,) for each of `rows` from the given events, instead of those in the column `name`.
 
-    `fields` holds the flattened event fields, and `starts` (N + 1,) the offset of each row's events.
+    `fields` holds the flattened event fields, and `starts` (N + 1,) the offset of each row's events. A field that it
+    lacks is null.
     """
-    fields = fields or {POSITION: pa.nulls(starts[-1])}  # a struct without fields has no length
+    assert isinstance(kind, Events)
+    fields = dict.fromkeys(kind.fields, pa.nulls(starts[-1])) | dict(fields)
     lists = pa.LargeListArray.from_arrays(starts, pa.StructArray.from_arrays(list(fields.values()), list(fields)))
     others = [decode_arrow_encodings(rows.column(each)) for each in kind.row_columns]
     values = pa.StructArray.from_arrays([lists, *others], [name, *kind.row_columns])

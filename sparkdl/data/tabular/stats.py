@@ -15,7 +15,6 @@ from sparkdl.data.shards.hashing import mix64
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.kinds.base import ColumnStats, EncodedCategories, TableColumn
-from sparkdl.data.tabular.kinds.events import Events
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text.lengths import RowLengths, count_tokens
@@ -110,7 +109,7 @@ class TableStats:
     def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
         """Update the running means and variances of the embeddings from frozen pretrained encoders.
 
-        For an `Events` column, update the moments of the history lengths and the random sample of events.
+        For a column of events, update the moments of the history lengths and the random sample of events.
         `payloads` holds each row's embeddings and histories as concatenated bytes, and the structured array `x` holds
         their sizes.
         """
@@ -118,7 +117,7 @@ class TableStats:
             if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:
                 matrix = np.frombuffer(b"".join(vectors), np.float32).reshape(-1, kind.get_encoder().dim)
                 self.steps.setdefault(columns[i].name, Moments(matrix.shape[1])).add(matrix)
-            elif isinstance(kind, Events):
+            elif kind.stored_width:
                 events, lengths = join_histories(vectors, kind.stored_width)
                 self.steps.setdefault(columns[i].name, Moments(1)).add(lengths[:, None].astype(np.float64))
                 # An event's priority follows from its history and its position there, and not from the batch.

@@ -4,22 +4,31 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_integral_type, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.arrow import get_logical_type, is_integral_type, is_number, is_text
+from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string_array
 from sparkdl.data.io.quantities import is_time_span
+from sparkdl.data.io.values import ISO
+from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.column_types import describe_parsing
+from sparkdl.data.tabular.event_fields import UNIX_TIME, Field, find_zone, flatten_events, match_fields, place_in_zone
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.events import Events, Reader, flatten_events, read_codes, read_days, read_numbers
+from sparkdl.data.tabular.kinds.categories import Category
+from sparkdl.data.tabular.kinds.events import Events, holds_events
+from sparkdl.data.tabular.kinds.numeric import Number
+from sparkdl.data.tabular.kinds.times import Time
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.errors import ConfigError, DataError
 
 log = logging.getLogger(__name__)
@@ -36,9 +45,27 @@ MIN_SHARED = 0.5  # of a field's events, whose category must occur in a column o
 MIN_SHARED_VALUES = 3  # flags such as "yes" and "no" are shared by chance
 MAX_MATCHES = 6
 CLASSIFIED_VALUES = 1000
+GROUPS = {"number": "numbers", "category": "categories", "time": "times"}
+
+Guess = Callable[[pa.Table, DataSpec], DataSpec]  # see `guess_columns`
 
 
-def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> Events:
+def infer_event_fields(spec: DataSpec, source: Source, guess: Guess) -> DataSpec:
+    """Return `spec` with the fields of each events column inferred.
+
+    The rows are sampled uniformly, because the first rows often have no events yet.
+    """
+    found = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
+    kinds = {name: kind for name, kind in {**found, **spec.columns}.items() if isinstance(kind, Events)}
+    names = [name for name in spec.required_columns if name in (*spec.features, spec.valid_time)]
+    if not kinds or not (batches := source.sample_uniformly(names, SAMPLE_ROWS)):
+        return spec
+    sample = pa.Table.from_batches(batches).select(names)
+    inferred = {name: _infer_events(name, kind, sample, spec, guess) for name, kind in kinds.items()}
+    return replace(spec, columns={**spec.columns, **inferred})
+
+
+def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, guess: Guess) -> Events:
     """Complete the `Events` kind of the column `name`, from a sample of all features and of any `valid_time` column.
 
     Raises:
@@ -52,24 +79,33 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
                 f"The events in column {name!r} need column {other!r}, which must be another feature; got the features "
                 f"{format_names(spec.features)}. Add it to them, or correct data.columns."
             )
-    replace(given, age=AGE).resolve_column(name, sample[name].type)  # checks the type
+    Events(age=AGE).resolve_column(name, sample[name].type)  # checks the type
     events, row = flatten_events(sample[name].combine_chunks())
-    if unknown := [key for key in (*given.fields, *(key for key, _ in given.matches)) if key not in events]:
+    named = [*given.fields, *(key for key, _ in given.matches), *(key for key in given.kinds if key != given.time)]
+    if unknown := [key for key in named if key not in match_fields(events, named)]:
         raise ConfigError(
             f"The events in column {name!r} have the fields {format_names(events)}; got {unknown[0]!r} in "
             "data.columns. Correct the name."
         )
     kind = given
+    columns = {each: decode_arrow_encodings(sample[each].combine_chunks()) for each in sample.column_names}
     if not (given.numbers or given.categories or given.times):
-        columns = {each: decode_arrow_encodings(sample[each].combine_chunks()) for each in sample.column_names}
-        kind = _choose_fields(name, given, events, row, spec.min_stored_rows)
-        is_unanchored = bool(kind.times) and not (kind.time or kind.age)
-        if is_unanchored and spec.valid_time in columns:
-            kind = _limit_to_row_time(name, kind, spec, columns[spec.valid_time], events[kind.times[0]], row)
-        elif is_unanchored:
-            _reject_later_events(name, columns, events[kind.times[0]], row)
-        columns = {each: columns[each] for each in spec.features}
-        kind = replace(kind, matches=given.matches or tuple(_find_matches(kind, events, columns))[:MAX_MATCHES])
+        # Fields whose names differ only in letter case are one field, unless an event has both.
+        spellings = {key.lower(): key for key in (*reversed(events), *named)}
+        matched = match_fields(events, [key if _has_twin(key, events) else spellings[key.lower()] for key in events])
+        encoded = {key: values for key, values in events.items() if key in matched and _is_encoded(values.type)}
+        kind = _guess_kinds(name, given, matched | encoded, spec, guess)
+        kind = _choose_fields(name, kind, matched, row, spec)
+        if kind.times and not (kind.time or kind.age):
+            kind = _find_row_time(name, kind, spec, columns, matched[kind.times[0]], row)
+        matches = _find_matches(kind, matched, {each: columns[each] for each in spec.features})
+        kind = replace(kind, matches=given.matches or tuple(matches)[:MAX_MATCHES])
+    if kind.time and kind.times and not kind.zone:
+        kind = replace(kind, zone=find_zone(columns[kind.time], *match_fields(events, kind.times[:1]).values()))
+    if kind.time and kind.time not in kind.kinds and is_text(columns[kind.time].type):
+        found = guess(sample.select([kind.time]), spec).columns[kind.time]
+        if isinstance(found, Time) and found.format not in ("", ISO):
+            kind = replace(kind, kinds={**kind.kinds, kind.time: describe_parsing(found)})
     if kind.time and not kind.age_fields:
         raise ConfigError(
             f"The events in column {name!r} need a time field to compare with column {kind.time!r}; got the fields "
@@ -78,64 +114,132 @@ def infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec) -> 
     return kind
 
 
-def _limit_to_row_time(name: str, kind: Events, spec: DataSpec, now: pa.Array, times: pa.Array, row: Array) -> Events:
-    """Return the events kind with `spec.valid_time` as its `time`, so that later events are dropped.
+def _has_twin(key: str, events: Mapping[str, pa.Array]) -> bool:
+    others = (values for other, values in events.items() if other != key and other.lower() == key.lower())
+    return any(pc.and_(values.is_valid(), events[key].is_valid()).true_count for values in others)
 
-    That requires `valid_time` to be a feature. If it is not, raise ConfigError if any event is at or after its row's
-    time in `now` (N,).
+
+def _is_encoded(dtype: pa.DataType) -> bool:
+    return bool(pa.types.is_dictionary(dtype) or isinstance(dtype, pa.BaseExtensionType))
+
+
+def _find_row_time(
+    name: str, kind: Events, spec: DataSpec, columns: Mapping[str, pa.Array], times: pa.Array, row: Array
+) -> Events:
+    """Return the events kind with `spec.valid_time` as its `time` if that is a feature, so later events are dropped.
+
+    Raises:
+        ConfigError: If `valid_time` is no feature, and an event is not before it. Without `valid_time`, if a column
+            seems to be the time of prediction, and a row has events before and after it.
     """
-    column = spec.valid_time or ""
-    if _classify(column, now) != "times":
-        return kind
-    if column in spec.features:
-        return replace(kind, time=column)
-    if (_read(read_days, times) >= _read(read_days, now)[row]).any():
-        raise ConfigError(
-            f"The events in column {name!r} must precede their row's {column!r}; got a {kind.times[0]!r} that does "
-            f"not. Add {column!r} to the features, which leaves such events out, or list the fields in data.columns."
-        )
+    is_split = spec.valid_time in columns
+    for column, now in columns.items():
+        if not (column == spec.valid_time if is_split else ROW_TIME_NAME.fullmatch(column)):
+            continue
+        if not _holds_times(column, now):
+            continue
+        if is_split and column in spec.features:
+            return replace(kind, time=column)
+        zone = kind.zone or find_zone(now, times)
+        days, _ = place_in_zone(kind.get_field(kind.times[0]).read_days(times), times, zone)
+        ages = place_in_zone(Field(column, Time()).read_days(now), now, zone)[0][row] - days
+        if is_split and (ages <= 0).any():
+            raise ConfigError(
+                f"The events in column {name!r} must precede their row's {column!r}; got a {kind.times[0]!r} that does "
+                f"not. Add {column!r} to the features, which leaves such events out, or list the fields in "
+                "data.columns."
+            )
+        if np.isin(row[ages < 0], row[ages > 0]).any():
+            raise ConfigError(
+                f"The events in column {name!r} must precede the time of prediction; got some after their row's "
+                f'{column!r}. To drop those, set data.columns.{name} = {{kind = "events", time = "{column}"}}. '
+                "To keep them, list the fields there instead."
+            )
     return kind
 
 
-def _reject_later_events(name: str, columns: Mapping[str, pa.Array], times: pa.Array, row: Array) -> None:
-    """Raise ConfigError if a column seems to be the time of prediction, and a row has events before and after it."""
-    for column, now in columns.items():
-        if ROW_TIME_NAME.fullmatch(column) and _classify(column, now) == "times":
-            ages = _read(read_days, now)[row] - _read(read_days, times)
-            if np.isin(row[ages < 0], row[ages > 0]).any():
-                raise ConfigError(
-                    f"The events in column {name!r} must precede the time of prediction; got some after their row's "
-                    f'{column!r}. To drop those, set data.columns.{name} = {{kind = "events", time = "{column}"}}. '
-                    "To keep them, list the fields there instead."
-                )
-
-
-def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row: Array, min_rows: int) -> Events:
-    groups: dict[str, list[str]] = {"numbers": [], "categories": [], "times": [], "": []}
-    for key, values in events.items():
-        groups[_classify(key, values)].append(key)
-    if unused := groups.pop(""):
+def _guess_kinds(name: str, given: Events, events: Mapping[str, pa.Array], spec: DataSpec, guess: Guess) -> Events:
+    """List each field by the kind that a column of its values would get. Unix times are times too."""
+    fields = {key: values for key, values in events.items() if _is_scalar(get_logical_type(values.type))}
+    if unused := [key for key in events if key not in fields]:
         inform(log, "column %r: the fields %s are not used, because of their types", name, format_names(unused))
-    if len(unused) == len(events):
+    if not fields:
         raise DataError(
             f"The events in column {name!r} must have numbers, strings, Booleans or times as fields; got "
             f"{format_names(events) or 'no field'}. Convert the fields, or exclude the column."
         )
+    times = [key for key in fields if key not in given.kinds and _holds_times(key, fields[key])]
+    declared = {key: given.get_field(key).kind for key in fields if key in given.kinds} | dict.fromkeys(times, Time())
+    ambiguous = tuple(key for key, kind in declared.items() if getattr(kind, "amounts", ""))
+    own = DataSpec(tuple(fields), columns=declared, missing=spec.missing, ambiguous=ambiguous)
+    try:
+        found = guess(pa.table(fields), replace(own, min_category_count=spec.min_category_count))
+    except DataError as e:
+        example = f'data.columns.{name} = {{kind = "events", kinds = {{FIELD = KIND}}}}'
+        raise DataError(f"{e} It is a field of the events in {name!r}, so set its kind with {example}.") from None
+    lists: dict[str, list[str]] = {group: [] for group in (*GROUPS.values(), "caseless")}
+    kinds: dict[str, Any] = dict(given.kinds)
+    for key, kind in found.columns.items():
+        values = decode_arrow_encodings(fields[key])
+        # Free text can only be a category here, and a duration counts days.
+        kind = Number() if is_time_span(values.type) else kind if type(kind) in (Number, Time, Category) else Category()
+        options = describe_parsing(kind)
+        groups = {GROUPS[options["kind"]]}
+        # Ids, times and formatted numbers gain too little from a second reading.
+        if key in found.ambiguous and isinstance(kind, Category if is_text(values.type) else Number):
+            groups = {"numbers", "categories"}
+        if key not in kinds and (len(options) > 1 or (len(groups) > 1 and isinstance(kind, Number))):
+            kinds[key] = options
+        if isinstance(kind, Category) and is_text(values.type) and _has_one_case(values):
+            groups.add("caseless")
+        for group in groups:
+            lists[group].append(key)
+    lists["caseless"] += given.caseless
+    lists["lenient"] = [*given.lenient, *found.lenient, *(key for key in times if is_text(fields[key].type))]
+    listed: dict[str, Any] = {group: sorted({*keys}) for group, keys in lists.items()}
+    return replace(given, kinds=kinds, **listed)
+
+
+def _is_scalar(dtype: pa.DataType) -> bool:
+    return bool(is_number(dtype) or is_text(dtype) or pa.types.is_temporal(dtype))
+
+
+def _has_one_case(values: pa.Array) -> bool:
+    """Return whether no two strings differ only in letter case."""
+    texts = normalize_string_array(values.drop_null().unique().cast(pa.string())).unique()
+    return len(pc.utf8_lower(texts).unique()) == len(texts)
+
+
+def _holds_times(name: str, values: pa.Array) -> bool:
+    """Return whether most values are dates, timestamps, ISO 8601 strings, or Unix times with the name of a time."""
+    values = decode_arrow_encodings(values.drop_null()[:CLASSIFIED_VALUES])
+    if pa.types.is_timestamp(values.type) or pa.types.is_date(values.type):
+        return True
+    if is_text(values.type) and not TIME_NAME.fullmatch(name):
+        values = pc.if_else(pc.match_substring_regex(values, UNIX_TIME), None, values)
+    elif not ((is_number(values.type) or is_text(values.type)) and TIME_NAME.fullmatch(name)):
+        return False
+    days = Field(name, Time()).read_days(values)
+    return bool(np.count_nonzero((days > EPOCH_DAYS[0]) & (days < EPOCH_DAYS[1])) > len(days) / 2)
+
+
+def _choose_fields(name: str, kind: Events, events: Mapping[str, pa.Array], row: Array, spec: DataSpec) -> Events:
+    """Drop the numbers of too few rows, order the times, and find the age."""
+    numbers = {key: kind.get_field(key, spec.missing).read_numbers(events[key]) for key in kind.numbers}
     # The scaling of a number would reveal the values of its few rows.
-    holders = {key: np.unique(row[np.asarray(events[key].is_valid())]) for key in groups["numbers"]}
-    if rare := [key for key, rows in holders.items() if len(rows) < min_rows]:
+    if rare := [key for key, x in numbers.items() if len(np.unique(row[~np.isnan(x)])) < spec.min_stored_rows]:
         inform(log, "column %r: the fields %s are not used, because too few rows have them", name, format_names(rare))
-        groups["numbers"] = [key for key in holders if key not in rare]
-        if not any(groups.values()):  # a kind needs a field, and rare categories are not stored
-            groups["categories"] = rare
+        numbers = {key: x for key, x in numbers.items() if key not in rare}
+    # A kind needs a field, and rare categories are not stored.
+    categories = kind.categories if numbers or kind.categories or kind.times else rare
     # An event happens at the time that is most often present, and before its other times, such as a delivery.
-    days = {key: _read(read_days, events[key]) for key in groups["times"]}
+    days = {key: kind.get_field(key, spec.missing).read_days(events[key]) for key in kind.times}
     times = sorted(days, key=lambda key: (np.isnan(days[key]).sum(), np.nansum(days[key]), key))
-    age = given.age
+    age = kind.age
     first, second, *_ = *events, ""
     candidate = second if first in days and ATTACHED_AGE.fullmatch(second) else AGE
-    if not age and candidate in groups["numbers"]:
-        ages = _read(read_numbers, events[candidate])
+    if not age and candidate in numbers:
+        ages = numbers[candidate]
         # Unlike a person's age, that of an event falls as its time rises.
         trends = {key: (np.sign(np.diff(ages)) * np.sign(np.diff(days[key])))[np.diff(row) == 0] for key in times}
         agreeing = [key for key in times if not (trends[key] > 0).any()]
@@ -144,39 +248,32 @@ def _choose_fields(name: str, given: Events, events: Mapping[str, pa.Array], row
         is_elapsed = np.count_nonzero(ages < 0) <= np.count_nonzero(ages > 0) and (agreeing or not times)
         age = candidate if is_elapsed else ""
         times = list(dict.fromkeys([*agreeing, *times])) if is_elapsed else times
-    numbers, categories = (tuple(sorted(set(groups[group]) - {age})) for group in ("numbers", "categories"))
-    return replace(given, numbers=numbers, categories=categories, times=tuple(times), age=age)
-
-
-def _classify(name: str, values: pa.Array) -> str:
-    """Infer an event field's type: "times", "categories" or "numbers", as in `Events`, or "" if it is unsupported."""
-    dtype = values.type
-    if pa.types.is_timestamp(dtype) or pa.types.is_date(dtype):
-        return "times"
-    if is_text(dtype) or (is_number(dtype) and TIME_NAME.fullmatch(name)):
-        days = _read(read_days, values.drop_null()[:CLASSIFIED_VALUES])
-        if np.count_nonzero((days > EPOCH_DAYS[0]) & (days < EPOCH_DAYS[1])) > len(days) / 2:
-            return "times"
-    if is_text(dtype) or (is_integral_type(dtype) and IDENTIFIER_NAME.search(name)):
-        return "categories"
-    return "numbers" if is_number(dtype) or is_time_span(dtype) else ""
+    kinds = {key: each for key, each in kind.kinds.items() if key not in rare}
+    kept = [tuple(key for key in keys if key != age) for keys in (numbers, categories)]
+    return replace(kind, numbers=kept[0], categories=kept[1], times=tuple(times), age=age, kinds=kinds)
 
 
 def _find_matches(
     kind: Events, events: Mapping[str, pa.Array], columns: Mapping[str, pa.Array]
 ) -> Iterator[tuple[str, str]]:
     """Yield the pairs (event field, row column) that have the same name and type, or largely the same strings."""
-    groups = {name: _classify(name, values) for name, values in columns.items()}
-    yield from ((key, key) for key in kind.categories if groups.get(key) == "categories")
-    yield from ((key, key) for key in kind.numbers if groups.get(key) == "numbers")
-    codes = {name: _read(read_codes, values) for name, values in columns.items() if is_text(values.type)}
+    for key in dict.fromkeys(key for key in (*kind.categories, *kind.numbers) if key in columns):
+        field, values = kind.get_field(key), columns[key]
+        if _holds_times(key, values):
+            continue
+        if isinstance(field.kind, Category):
+            is_alike = is_text(values.type) or is_integral_type(values.type)
+        elif is_text(values.type):
+            is_alike = np.count_nonzero(~np.isnan(field.read_numbers(values))) > len(values.drop_null()) / 2
+        else:
+            is_alike = (is_number(values.type) or is_time_span(values.type)) and not IDENTIFIER_NAME.search(key)
+        if is_alike:
+            yield key, key
+    read = Field("", Category()).read_codes
+    codes = {name: read(values) for name, values in columns.items() if is_text(values.type)}
     for key in (key for key in kind.categories if is_text(events[key].type)):
-        own = _read(read_codes, events[key].drop_null())
+        own = read(events[key].drop_null())
         for name, values in codes.items():
             shared = own[np.isin(own, values)]
             if name != key and len(shared) > MIN_SHARED * len(own) and len(np.unique(shared)) >= MIN_SHARED_VALUES:
                 yield key, name
-
-
-def _read(reader: Reader, values: pa.Array) -> Array:
-    return reader("", values, (), InvalidRowCollector(len(values)))

@@ -9,20 +9,22 @@ from functools import cache, partial
 import pyarrow as pa
 
 from sparkdl.api.registries import IMAGE_RULES
-from sparkdl.data import DataInfo
+from sparkdl.data import DataInfo, Number
 from sparkdl.data.io.arrow import get_logical_type, is_text
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import examine_columns, list_vectors, read_vectors
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.events import Events, holds_events
+from sparkdl.data.tabular.column_types import infer_column_kind
+from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.fitting.defaults.columns import Inference
 from sparkdl.fitting.guesses import encodings
 from sparkdl.fitting.guesses.arrays import describe_lists
-from sparkdl.fitting.guesses.events import infer_events
+from sparkdl.fitting.guesses.events import infer_event_fields
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
 from sparkdl.nn.zoo.families import get_image_side
 
@@ -32,7 +34,7 @@ SAMPLE_BYTES = 32 << 20
 
 def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> DataSpec:
     """Return the spec of a new model with the column kinds that `inference` allows to guess."""
-    spec = infer_event_fields(spec, source)
+    spec = infer_event_fields(spec, source, guess_columns)
     sample = _sample_columns(source, spec, inference)
     if inference.infers_kinds:
         spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
@@ -41,19 +43,24 @@ def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible
     return encodings.reread_categories(spec, sample, inference) if _rereads(spec, inference) else spec
 
 
-def infer_event_fields(spec: DataSpec, source: Source) -> DataSpec:
-    """Return `spec` with the fields of each events column inferred.
+def guess_columns(rows: pa.Table, spec: DataSpec) -> DataSpec:
+    """Return the spec of the default network for the scalar columns `rows`, with the kind of every one declared.
 
-    The rows are sampled uniformly, because the first rows often have no events yet.
+    This gives values outside a table's features, such as the fields of events, the guesses of ordinary columns. `spec`
+    supplies the declared kinds and the markers of missing values.
     """
-    kinds = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
-    kinds = {name: kind for name, kind in {**kinds, **spec.columns}.items() if isinstance(kind, Events)}
-    names = [name for name in spec.required_columns if name in (*spec.features, spec.valid_time)]
-    if not kinds or not (batches := source.sample_uniformly(names, SAMPLE_ROWS)):
-        return spec
-    sample = pa.Table.from_batches(batches).select(names)
-    inferred = {name: infer_events(name, kind, sample, spec) for name, kind in kinds.items()}
-    return replace(spec, columns={**spec.columns, **inferred})
+    names = rows.column_names
+    declared = {name: kind for name, kind in spec.columns.items() if name in names}
+    ambiguous = tuple(name for name in spec.ambiguous if name in names)
+    own = DataSpec(tuple(names), columns=declared, numbers=Number(), missing=spec.missing, ambiguous=ambiguous)
+    own = replace(own, min_category_count=spec.min_category_count)
+    codes = [name for name in names if profile_column(name, rows[name], rows).may_hold_codes]
+    inference = Inference(detects_text=True, infers_kinds=True, marks_ambiguous=True, reads_units=True)
+    own = declare_integer_categories(infer_columns(own, open_source(rows), inference, codes), rows.schema)
+    kinds = {
+        name: own.columns.get(name) or infer_column_kind(name, get_logical_type(rows[name].type)) for name in names
+    }
+    return replace(own, columns=kinds)
 
 
 def _rereads(spec: DataSpec, inference: Inference) -> bool:

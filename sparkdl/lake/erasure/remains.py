@@ -6,14 +6,8 @@ import hashlib
 import posixpath
 from collections.abc import Collection
 from contextlib import suppress
-from typing import cast
-
-import pyarrow as pa
 
 from sparkdl.api.model import load
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.event_encoder import list_event_encoders
-from sparkdl.data.tabular.kinds.events import Events, read_codes
 from sparkdl.errors import SparkdlError
 from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories, is_meant, parse_masks
 from sparkdl.lake.registry.store import Registry
@@ -68,11 +62,8 @@ def find_versions_with_categories(registry: Registry, texts: Collection[str]) ->
 
 def _has_event_category(model_path: str, column: str, text: str) -> bool:
     """Return whether the vocabulary of an event field has the hash of `text`. `column` may name the field."""
-    codes = read_codes("", pa.array([text, text.lower(), text.upper()]), (), InvalidRowCollector(3))
     with suppress(OSError, SparkdlError):
-        for encoder in list_event_encoders(load(model_path).data.preprocess):
-            keys = cast(Events, encoder.column.kind).categories
-            for key, vocabulary in zip(keys, encoder.vocabularies, strict=True):
-                if is_meant(column, f"{encoder.column.name} ({key})") and {*codes} & {*vocabulary.values.to_pylist()}:
-                    return True
+        features = getattr(load(model_path).data.preprocess, "features", ())
+        names = (f"{each.column.name} ({key})" for each in features for key in each.find_hashed_category(text))
+        return any(is_meant(column, name) for name in names)
     return False

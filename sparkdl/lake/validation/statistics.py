@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.data import Audio, Events, Image, Number, Text
+from sparkdl.data import Audio, Image, Number, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import quote_column
@@ -30,7 +30,8 @@ from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.data.vision.values import IMAGE_NAME
-from sparkdl.fitting.guesses.reading import infer_event_fields
+from sparkdl.fitting.guesses.events import infer_event_fields
+from sparkdl.fitting.guesses.reading import guess_columns
 from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
@@ -286,8 +287,8 @@ def classify_columns(
                 own = spec.label_tasks.get(name)
                 categorical = own == "classification" if own else kind in ("boolean", "string")
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
-    inferred = infer_event_fields(spec, open_source(df)).columns
-    contents |= {name: asdict(kind) for name, kind in inferred.items() if isinstance(kind, Events)}
+    inferred = infer_event_fields(spec, open_source(df), guess_columns).columns
+    contents |= {name: asdict(kind) for name, kind in inferred.items() if kind.fields}
     return ColumnNamesByType(*(tuple(names) for names in groups.values())), contents
 
 

@@ -17,9 +17,8 @@ from sparkdl._base.images import open_reduced_image
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import measure_lists
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.column_types import kind_from_json
 from sparkdl.data.tabular.kept_events import select_events
-from sparkdl.data.tabular.kinds.events import Events, read_numbers
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value
 
@@ -64,7 +63,7 @@ def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str,
     The values of an events column are structs of the column and its time column, if it has one.
     """
     if not isinstance(content, str):
-        kind = Events(**{**content, "length": 1, "matches": ()})
+        kind = kind_from_json({**content, "kind": "events", "length": 1, "matches": ()})
         columns = _measure_events(kind, name, pa.RecordBatch.from_struct_array(values))
         return dict(zip(name_summaries({name: content}), columns, strict=True))
     if content == "strings":
@@ -84,7 +83,7 @@ def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str,
     return dict(zip(name_summaries({name: content}), columns, strict=True))
 
 
-def _measure_events(kind: Events, name: str, rows: pa.RecordBatch) -> list[pa.Array]:
+def _measure_events(kind: Any, name: str, rows: pa.RecordBatch) -> list[pa.Array]:
     """Return each history's length, and the age and the fields of its latest event, in which a change shows first."""
     lists = rows.column(name)
     if is_text(lists.type):  # a request log holds JSON
@@ -99,7 +98,7 @@ def _measure_events(kind: Events, name: str, rows: pa.RecordBatch) -> list[pa.Ar
             lists = pa.nulls(1)
     fields, row, ages = select_events(kind, name, rows.set_column(0, name, lists))
     absent = pa.nulls(len(row))
-    numbers = [read_numbers(key, fields.get(key, absent), (), InvalidRowCollector(len(row))) for key in kind.numbers]
+    numbers = [kind.get_field(key).read_numbers(fields.get(key, absent)) for key in kind.numbers]
     latest = [pa.array(x, pa.float64()) for x in (ages, *numbers)]
     latest += [fields.get(key, absent).cast(pa.string()) for key in kind.categories]
     positions = pc.index_in(np.arange(len(rows)), pa.array(row))

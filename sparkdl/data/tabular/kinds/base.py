@@ -122,6 +122,26 @@ class Kind:
         return getattr(self, "length", None)
 
     @property
+    def is_unstructured(self) -> bool:
+        """Whether the column holds text, images, sparse vectors or tensors of varying size."""
+        return self.is_variable_length
+
+    @property
+    def fields(self) -> tuple[str, ...]:
+        """The names of the members that the model reads of each struct in a list."""
+        return ()
+
+    @property
+    def stored_width(self) -> int:
+        """The number of float32 values that are stored per struct in a list."""
+        return 0
+
+    @property
+    def row_columns(self) -> tuple[str, ...]:
+        """The names of the row's other columns that encoding this one needs."""
+        return ()
+
+    @property
     def token_bytes(self) -> int:
         """The bytes stored per token, or 0 if no transformer in the network reads this column."""
         return 0
@@ -231,6 +251,8 @@ class Feature(ABC):
 
     column: TableColumn
 
+    mean_length = 0  # of the lists of structs in training
+
     @property
     @abstractmethod
     def input_spec(self) -> Input:
@@ -257,6 +279,19 @@ class Feature(ABC):
     def index_vocabulary(self) -> Vocabulary | None:
         """The vocabulary whose indices `encode` returns, if any."""
         return None
+
+    @property
+    def mean_bytes(self) -> int:
+        """The approximate size of an encoded list of structs."""
+        return 0
+
+    def find_hashed_category(self, text: str) -> list[str]:
+        """Return the fields whose vocabulary has a hash of `text`."""
+        return []
+
+    def shuffle_derived(self, x: Array, column: str, rng: np.random.Generator) -> None:
+        """Shuffle the inputs in this feature's encoded values x (N, width) that depend on another column, in place."""
+        return
 
     def list_frequent_values(self, limit: int) -> list[Any]:
         """Return the most frequent raw values of a scalar column that has a vocabulary."""

@@ -7,10 +7,11 @@ event is the latest with its value. NaN is a missing value.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import pyarrow as pa
@@ -18,32 +19,29 @@ import pyarrow.compute as pc
 
 from sparkdl._base.fields import COUNT
 from sparkdl._base.inputs import split_histories
+from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS
 from sparkdl.data.event_join.plan import ISO_DATE
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
-from sparkdl.data.io.quantities import count_time_units, is_time_span
-from sparkdl.data.io.zones import to_naive_local_time
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.zones import normalize_zone
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
+from sparkdl.data.tabular.event_fields import CODE_BITS, Field, find_zone, flatten_events, match_fields, place_in_zone
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
 from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.kinds.numeric import Number
-from sparkdl.data.tabular.kinds.times import DAY, NO_TIME, Time
-from sparkdl.data.tabular.vocabulary import hash_categories
+from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.data.text.values import Payloads, VariableLengthKind
-from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.errors import ConfigError, DataError, InvalidValueError
 
-CODE_BITS = 24  # of a hash, which float32 holds exactly
-MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
 TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
-WRITTEN_OFFSET = r":\d\d(?:\.\d+)? ?(?P<hours>[+-]\d\d):?(?P<minutes>(?:\d\d)?)$"  # of an ISO 8601 time
-MIN_EVENTS = 20  # fewer may all lack a field by chance
+FIELD_KINDS: dict[str, type[base.Kind]] = {"number": Number, "category": Category, "time": Time}
 
-Reader = Callable[[str, pa.Array, Markers, InvalidRowCollector], Array]
+Reader = Callable[[Field, pa.Array, InvalidRowCollector], Array]
 
 
 @dataclass(frozen=True)
@@ -51,9 +49,11 @@ class Events(VariableLengthKind):
     """A history of events: a list of structs whose fields are numbers, Booleans, categories or times.
 
     Lists may be null or empty, and fields may be null. Events are sorted by `age`, or else by the first of `times`.
-    With neither, the lists must be oldest first. Times without a zone count as UTC, and a date is past only when its
-    day has ended in the zone of the row's time. Timestamps are dates if all the past ones of a history's field are
-    midnights. If no field is listed, `fit` infers the fields and the matches.
+    With neither, the lists must be oldest first. A date is past only when its day has ended in the zone of the row's
+    time. Timestamps are dates if all the past ones of a history's field are midnights.
+
+    If no field is listed, `fit` infers the fields, their kinds and the matches. It reads a field as it would read a
+    column with those values. The names of fields ignore letter case.
 
     Args:
         time: The feature column with the time at which the row is predicted. Events that may be at or after that time
@@ -61,7 +61,7 @@ class Events(VariableLengthKind):
             `data.valid_time` if that column is a feature, and `fit` infers the fields and finds no `age`.
         length: Number of latest events to keep.
         numbers: The fields that hold numbers, Booleans or durations.
-        categories: The fields that hold strings or integer codes.
+        categories: The fields that hold strings or integer codes. A field may also be among the numbers.
         times: The fields that hold times, also as ISO 8601 strings or Unix times. Each becomes an age at `time`, or
             else at the latest event.
         age: A numeric field with the event's age in days, as `attach_events` adds it: the time from the first field of
@@ -69,6 +69,12 @@ class Events(VariableLengthKind):
             age are dropped with a warning. In the other time fields, times after the row's time become missing values.
         matches: Pairs of an event field and a feature column with the same meaning, such as a past and the current
             merchant. The network gets whether the two categories are equal, or the difference of the two numbers.
+        kinds: How fields are parsed, as in `data.columns`: for example {"weight": {"kind": "number", "unit": "kg"}}.
+            The kinds are "number", "category" and "time". An entry also applies to the column `time` of that name.
+        lenient: The fields in which a few unparsable values are missing. See `DataSpec.lenient`.
+        caseless: The fields whose categories ignore letter case.
+        zone: With `time`, the time zone of the times that have none. Defaults to the zone of that column, or else to
+            that of the events, or else to UTC.
     """
 
     time: str = ""
@@ -78,12 +84,16 @@ class Events(VariableLengthKind):
     times: tuple[str, ...] = field(default=(), kw_only=True)
     age: str = field(default="", kw_only=True)
     matches: tuple[tuple[str, str], ...] = field(default=(), kw_only=True)
+    kinds: Mapping[str, Any] = field(default_factory=dict, kw_only=True, hash=False)
+    lenient: tuple[str, ...] = field(default=(), kw_only=True)
+    caseless: tuple[str, ...] = field(default=(), kw_only=True)
+    zone: str = field(default="", kw_only=True)
 
     noun = "list of events"
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("numbers", "categories", "times"):
+        for name in ("numbers", "categories", "times", "lenient", "caseless"):
             if not _are_names(given := getattr(self, name)):
                 raise InvalidValueError(f"Events({name}={given!r}): {name} must be a list of field names.")
             object.__setattr__(self, name, tuple(given))
@@ -95,14 +105,40 @@ class Events(VariableLengthKind):
                     "among the numbers or the categories."
                 )
         object.__setattr__(self, "matches", tuple(map(tuple, self.matches)))
+        object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
+        kinds = {key: {"kind": each} if isinstance(each, str) else each for key, each in dict(self.kinds).items()}
+        for key, given in kinds.items():
+            if not isinstance(given, Mapping) or given.get("kind") not in self._list_kind_names(key):
+                names = ", ".join(self._list_kind_names(key))
+                raise InvalidValueError(f"Events(kinds=...): the kind of {key!r} must be among {names}; got {given!r}.")
+        object.__setattr__(self, "kinds", json.loads(json.dumps(kinds)))  # as a stored model has them
+        for key in kinds:
+            self.get_field(key)  # checks the arguments
+
+    def _list_kind_names(self, key: str) -> list[str]:
+        groups = {"time": self.times, "category": self.categories, "number": (*self.numbers, self.age)}
+        return [name for name, keys in groups.items() if key in keys] or [*FIELD_KINDS]
+
+    def get_field(self, key: str, missing: Markers = (), prefix: str = "") -> Field:
+        """Return the parser of a field. `prefix` precedes its name in messages.
+
+        :meta private:
+        """
+        options = dict(self.kinds.get(key, {}))
+        kind = FIELD_KINDS[options.pop("kind", self._list_kind_names(key)[0])](**options)
+        is_ambiguous = key in self.numbers and key in self.categories
+        return Field(prefix + key, kind, missing, is_ambiguous, key in self.lenient, key in self.caseless)
 
     @property
     def list_length(self) -> None:
         return None
 
     @property
+    def is_unstructured(self) -> bool:
+        return False
+
+    @property
     def fields(self) -> tuple[str, ...]:
-        """The names of all event fields that the model reads."""
         return (*self.age_fields, *self.numbers, *self.categories)
 
     @property
@@ -112,16 +148,15 @@ class Events(VariableLengthKind):
 
     @property
     def stored_width(self) -> int:
-        """The number of values that are stored per event."""
         return len(self.fields) + len(self.matches) + len(self.categories)
 
     @property
     def row_columns(self) -> tuple[str, ...]:
-        """The names of the row's other columns that encoding its events needs: `time` and the matched columns."""
         return tuple(dict.fromkeys(name for name in (self.time, *(column for _, column in self.matches)) if name))
 
     def inherit(self, trained: Self) -> Self:
-        return self if self.fields else replace(trained, time=self.time or trained.time)
+        kind = self if self.fields else replace(trained, time=self.time or trained.time)
+        return replace(kind, zone=self.zone or trained.zone)
 
     def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
         element = get_logical_type(arrow_type.value_type) if is_list(arrow_type) else None
@@ -136,24 +171,30 @@ class Events(VariableLengthKind):
         return pa.StructArray.from_arrays([decode_arrow_encodings(rows.column(each)) for each in names], names)
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
-        events, row = flatten_events(values.field(name))
-        absent = [each for each in self.fields if each not in events]
-        if absent and len(row) >= MIN_EVENTS:
-            problems.truncated[f"the events in column {name!r} lack the field {absent[0]!r}"] += len(values)
+        given, row = flatten_events(values.field(name))
+        events = match_fields(given, self.fields)
+        if len(row) and (absent := [key for key in self.fields if key not in events]):
+            raise DataError(
+                f"The events in column {name!r} must have the field {absent[0]!r}; got "
+                f"{format_names(given) or 'none'}. Add it, with null for a missing value."
+            )
+        events = dict.fromkeys(self.fields, pa.nulls(len(row))) | events
 
         @cache
         def read(key: str, reader: Reader) -> Array:
             found = InvalidRowCollector(len(row))
-            x = reader(f"{name}.{key}", events.get(key, pa.nulls(len(row))), missing, found)
+            x = reader(self.get_field(key, missing, f"{name}."), events[key], found)
             for (title, reason), problem in found.found.items():
                 problems.add(title, reason, np.unique(row[found.bad]), problem.text)
             return x
 
-        ages = [read(key, read_days) for key in self.times]
-        now = read_days(self.time, values.field(self.time), missing, problems) if self.time else None
-        if self.time and self.times and _mixes_zones(values.field(self.time), events.get(self.times[0])):
-            notice = f"only one of {self.time!r} and the events in {name!r} has a time zone. The other is read as UTC."
-            problems.truncated[notice] += len(values)
+        zone, now = "UTC", None
+        if self.time:
+            written = values.field(self.time)
+            zone = self.zone or find_zone(written, *(events[key] for key in self.times[:1]))
+            now, offsets = place_in_zone(self.get_field(self.time, missing).read_days(written, problems), written, zone)
+        times = [place_in_zone(read(key, Field.read_days), events[key], zone) for key in self.times]
+        ages = [days for days, _ in times]
         if now is None and ages:
             now = np.full(len(values), np.nan)
             np.fmax.at(now, row, ages[0])
@@ -161,37 +202,35 @@ class Events(VariableLengthKind):
 
         def hide_later(present: Array | float, offsets: Array, tolerance: float, first: int) -> None:
             # `present` is the age of the row's own time, on the scale of `ages`, and `offsets` are those of its zone.
-            for key, age in zip(self.times[first:], ages[first:], strict=True):
-                written = events.get(key, pa.nulls(len(row)))
-                spans = _measure_spans(written, read(key, read_days), age > present + tolerance, row, offsets)
+            for key, age, placed in zip(self.times[first:], ages[first:], times[first:], strict=True):
+                spans = _measure_spans(events[key], *placed, age > present + tolerance, row, offsets)
                 age[~(age > present + np.maximum(spans, tolerance))] = np.nan
 
         if self.time:
-            hide_later(0.0, _read_utc_offsets(values.field(self.time))[row], tolerance=0.0, first=0)
+            hide_later(0.0, offsets[row], tolerance=0.0, first=0)
         is_late = np.isnan(ages[0]) if self.time and ages else np.zeros(len(row), bool)
         if self.age:
-            elapsed = read(self.age, read_numbers)
+            elapsed = read(self.age, Field.read_numbers)
             if len(ages) > 1:
-                own = events.get(self.times[0], pa.nulls(len(row)))
-                hide_later(ages[0] - _count_days(elapsed, own), _read_utc_offsets(own), TIME_TOLERANCE, first=1)
+                hide_later(ages[0] - _count_days(elapsed, events[self.times[0]]), times[0][1], TIME_TOLERANCE, first=1)
             ages.insert(0, elapsed)
             is_late |= elapsed < 0
         if is_late.any():
             notice = f"column {name!r} has events that are not known to precede the row's time. They are left out."
             problems.truncated[notice] += len(np.unique(row[is_late]))
-        columns = [*ages, *(read(key, read_numbers) for key in self.numbers)]
+        columns = [*ages, *(read(key, Field.read_numbers) for key in self.numbers)]
         for key, other in self.matches:
-            reader = read_codes if key in self.categories else read_numbers
+            parser = self.get_field(key, missing)
+            reader = Field.read_codes if isinstance(parser.kind, Category) else Field.read_numbers
             # The column reports its own invalid values.
-            own = reader(other, values.field(other), missing, InvalidRowCollector(len(values)))
-            columns.append(read(key, reader) - own[row])
+            columns.append(read(key, reader) - reader(parser, values.field(other))[row])
         kept = np.flatnonzero(~is_late)
         kept = _sort_events(kept, row, ages[0]) if ages else kept
         lengths = np.bincount(row[kept], minlength=len(values))
         problems.count_truncated(name, lengths, self.length, "last", "its length in data.columns")
         kept = kept[lengths.cumsum().repeat(lengths) - np.arange(len(kept)) <= self.length]
         numbers = [column[kept].clip(-LARGEST, LARGEST) for column in columns]
-        codes = [read(key, read_codes)[kept] for key in self.categories]
+        codes = [read(key, Field.read_codes)[kept] for key in self.categories]
         x = np.stack([*numbers, *codes, *(_mark_latest(each, row[kept]) for each in codes)], axis=1, dtype=np.float32)
         x[np.isnan(x)] = np.nan  # equal rows need equal bytes
         cells = split_histories(x, np.minimum(lengths, self.length))
@@ -212,79 +251,14 @@ def holds_events(arrow_type: pa.DataType) -> bool:
     return names.isdisjoint(ROLE_KEYS) or names.isdisjoint(CONTENT_KEYS)
 
 
-def flatten_events(lists: pa.Array) -> tuple[dict[str, pa.Array], Array]:
-    """Return the fields (M,) of all events that are not null, by dotted name, and the row (M,) of each event."""
-    events = lists.flatten()
-    row: Array = np.repeat(np.arange(len(lists)), measure_lists(lists))
-    if events.null_count:
-        row = row[events.is_valid().to_numpy(zero_copy_only=False)]
-        events = events.drop_null()
-    return _flatten_fields(events), row
-
-
-def _flatten_fields(structs: pa.Array) -> dict[str, pa.Array]:
-    fields: dict[str, pa.Array] = {}
-    for each, values in zip(structs.type, structs.flatten(), strict=True) if pa.types.is_struct(structs.type) else ():
-        if pa.types.is_struct(each.type):
-            fields |= {f"{each.name}.{name}": inner for name, inner in _flatten_fields(values).items()}
-        else:
-            fields[each.name] = decode_arrow_encodings(values)
-    return fields
-
-
-def read_numbers(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-    """Convert numbers, Booleans or durations to float64 (M,). Durations count days."""
-    if is_time_span(values.type):
-        values = pc.divide(count_time_units(values, "h"), 24.0)
-    return base.read_floats(Number().resolve_column(name, values.type), values, missing, problems)
-
-
-def read_codes(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-    """Hash an event field's categories to float64 codes (M,). An integer and its string, 7 and "7", hash alike."""
-    kind = Category()
-    column = kind.resolve_column(name, values.type)
-    if column.source == "nothing":
-        return np.full(len(values), np.nan)
-    distinct, which = kind.read(column, values, missing, problems)
-    codes: Array = np.append(hash_categories(distinct.cast(pa.string())) >> np.uint64(64 - CODE_BITS), np.nan)
-    return np.asarray(codes.take(which))
-
-
-def read_days(name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-    """Convert times to float64 days (M,) since 1970, or NaN. Times without a zone count as UTC.
-
-    Numbers are Unix times, whose unit from seconds to nanoseconds follows from their size.
-    """
-    if is_number(values.type) or pa.types.is_null(values.type):
-        seconds = read_numbers(name, values, missing, problems)
-        for _ in range(3):
-            seconds = np.where(np.abs(seconds) > MAX_EPOCH_SECONDS, seconds / 1000, seconds)
-        return seconds * 1e6 / DAY
-    kind = Time(zone="UTC")
-    times = kind.read(kind.resolve_column(name, values.type), values, missing, problems)
-    return np.where(times == NO_TIME, np.nan, times / DAY)
-
-
-def _read_utc_offsets(times: pa.Array) -> Array:
-    """Return the days (M,) by which the local clock of each time is ahead of UTC, or 0 if the time has no zone."""
-    if is_text(times.type):
-        parts = pc.extract_regex(times.cast(pa.large_string()), WRITTEN_OFFSET)
-        digits = (pc.utf8_lpad(pc.struct_field(parts, [i]), 1, "0") for i in (0, 1))
-        hours, minutes = (np.asarray(each.cast(pa.float64()).fill_null(0)) for each in digits)
-        return np.asarray((hours + np.copysign(minutes / 60, hours)) / 24)
-    if not getattr(times.type, "tz", None):
-        return np.zeros(len(times))
-    offsets = pc.subtract(to_naive_local_time(times, times.type.tz), to_naive_local_time(times, "+00:00"))
-    return np.asarray(offsets.cast(pa.int64()).fill_null(0)) / DAY
-
-
-def _measure_spans(written: pa.Array, days: Array, is_past: Array, row: Array, row_offsets: Array) -> Array:
+def _measure_spans(
+    written: pa.Array, days: Array, offsets: Array, is_past: Array, row: Array, row_offsets: Array
+) -> Array:
     """Return how long each time (M,) may last in days: until the day ends on the row's clock for a date, otherwise 0.
 
-    `written` has the times as the user gave them, and `days` as numbers. A history holds dates if all its past times
-    are midnights on one clock, because pandas and JSON write dates as timestamps.
+    `written` has the times as the user gave them, and `days` and `offsets` as `place_in_zone` returns them. A
+    history holds dates if all its past times are midnights on one clock, as pandas and JSON write dates as timestamps.
     """
-    offsets = _read_utc_offsets(written)
     is_date = np.zeros(len(row), bool)
     for clock in (days, days + offsets):
         is_date |= np.bincount(row, is_past & (np.abs(clock - clock.round()) > TIME_TOLERANCE))[row] == 0
@@ -299,16 +273,8 @@ def _count_days(ages: Array, times: pa.Array) -> Array:
     """Convert the events' ages to days. If `times` holds Unix times, the ages are given in the same unit as those."""
     if not is_number(times.type):
         return ages
-    unread = InvalidRowCollector(len(times))
-    return read_days("", pc.add(times.cast(pa.float64(), safe=False), ages), (), unread) - read_days(
-        "", times, (), unread
-    )
-
-
-def _mixes_zones(*columns: pa.Array | None) -> bool:
-    """Return whether some of the dates and timestamps have a time zone, and others have none."""
-    types = [each.type for each in columns if each is not None and pa.types.is_temporal(each.type)]
-    return len({getattr(each, "tz", None) is None for each in types}) > 1
+    read = Field("", Time()).read_days
+    return read(pc.add(times.cast(pa.float64(), safe=False), ages)) - read(times)
 
 
 def _sort_events(kept: Array, row: Array, ages: Array) -> Array:
