@@ -41,6 +41,17 @@ def _fold_spellings(labels: Iterable[str], deciding: int | None = None) -> list[
     return [text if are_codes and CASED.fullmatch(text) else text.casefold() for text in texts]
 
 
+def match_spellings(classes: pa.Array, labels: pa.Array) -> Array:
+    """Return the index (N,) of each string among `classes`, or else that of another spelling of it, or else -1."""
+    position = pc.index_in(labels, classes)
+    if position.null_count:
+        others = labels.filter(position.is_null()).drop_null().unique()
+        keys = pa.array(_fold_spellings([*classes.to_pylist(), *others.to_pylist()], len(classes)), pa.string())
+        twins = pc.index_in(keys[len(classes) :], keys[: len(classes)])
+        position = pc.coalesce(position, twins.take(pc.index_in(labels, others)))
+    return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
+
+
 def merge_spellings(rows_per_label: Mapping[Any, int]) -> dict[Any, int]:
     """Add up the rows of labels such as "Yes" and "yes ", under their most frequent spelling without outer spaces."""
     if not all(isinstance(label, str) for label in rows_per_label):
@@ -240,14 +251,7 @@ class LabelMap:
     def _encode_string_labels(self, raw_labels: Array) -> Array:
         if self.type is not str:
             raise self._build_type_error("strings")
-        labels, classes = pa.array(raw_labels, pa.string()), pa.array(self.classes, pa.string())
-        position = pc.index_in(labels, classes)
-        if position.null_count:
-            others = labels.filter(position.is_null()).drop_null().unique()
-            keys = pa.array(_fold_spellings([*classes.to_pylist(), *others.to_pylist()], len(classes)), pa.string())
-            twins = pc.index_in(keys[len(classes) :], keys[: len(classes)])
-            position = pc.coalesce(position, twins.take(pc.index_in(labels, others)))
-        return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
+        return match_spellings(pa.array(self.classes, pa.string()), pa.array(raw_labels, pa.string()))
 
     def _encode_numeric_labels(self, raw_labels: Array) -> Array:
         if self.type is str:

@@ -102,6 +102,7 @@ class DataSpec:
         label_classes: For the task "multitask", maps label columns to their classes, in order. `fit` appends any other
             classes that it finds.
         label_unit: The unit or currency of a regression target that is text, such as "$". `fit` detects it.
+            For the task "multitask", it maps label columns to their units.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags.
         tag_names: For tagging, the names of numbered tags, such as ["O", "B-PER", "I-PER"]. By default, `fit` reads the
@@ -200,7 +201,7 @@ class DataSpec:
     label: str | tuple[str, ...] | None = None
     label_tasks: Mapping[str, str] = field(default_factory=dict, hash=False, kw_only=True)
     label_classes: Mapping[str, tuple[bool | int | str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
-    label_unit: str = field(default="", kw_only=True)
+    label_unit: str | Mapping[str, str] = field(default="", hash=False, kw_only=True)
     tags: tuple[int | str, ...] = field(default=(), kw_only=True)
     tag_names: tuple[str, ...] = field(default=(), kw_only=True)
     spaced_tags: bool | None = field(default=None, kw_only=True)

@@ -92,13 +92,12 @@ def parse_numeric_labels(
     *,
     unit: str = "",
 ) -> pa.Array:
-    """Parse text as float64, with 0 in the rows that are recorded as invalid: missing values and words.
+    """Parse text as float64, with null for missing values and 0 for words, which are recorded as invalid.
 
     `standardize` rewrites the numbers among trimmed strings as plain numbers. Amounts must have the `unit`, which
     they may omit only if it is a currency.
     """
     texts = trim_and_mask_missing(values, ["", *missing])
-    problems.add(name, "null", np.flatnonzero(null_mask(texts)), "null")
     if unit and not quantities.is_currency(unit):
         bare = np.flatnonzero(quantities.find_bare_numbers(texts))
         problems.add(name, f"without the unit {unit!r}", bare, texts.take(bare[:1]).to_pylist())
@@ -110,7 +109,7 @@ def parse_numeric_labels(
     else:
         for word in words:
             problems.add(name, f"{word[:40]!r} is {NOT_A_NUMBER}", find_rows_with(texts, [word]), word)
-    return numbers.fill_null(0.0)
+    return pc.if_else(is_word, 0.0, numbers)
 
 
 def find_rows_with(texts: pa.Array, values: Collection[str]) -> np.ndarray:

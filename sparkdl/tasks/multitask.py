@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.mixed import count_outputs, fold_class, list_output_widths
+from sparkdl.data.label_kinds.mixed import count_outputs, find_classes, list_output_widths
 from sparkdl.data.spec import MULTITASK
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, Model, SoftmaxCrossEntropy, Standardized
@@ -173,10 +173,9 @@ def _select_classes(z: Array, own: tuple[Label, ...], wanted: tuple[Label, ...])
     """Convert one label's logits (..., width) of the classes `own` to those of the classes `wanted`."""
     if own == wanted:
         return z
-    logits = np.moveaxis(z, -1, 0)
-    by_class = dict(zip(map(fold_class, own), logits if len(own) > 2 else [0 * logits[0], logits[0]], strict=True))
-    absent = np.full_like(logits[0], ABSENT_CLASS_LOGIT)
-    selected = np.stack([by_class.get(fold_class(label), absent) for label in wanted], axis=-1)
+    logits = z if len(own) > 2 else np.concatenate([0 * z, z], axis=-1)
+    index = find_classes(own, wanted)
+    selected = np.where(index < 0, ABSENT_CLASS_LOGIT, logits[..., index]).astype(z.dtype)
     return selected if len(wanted) > 2 else np.diff(selected)
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections.abc import Collection, Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -11,10 +14,13 @@ import pyarrow as pa
 from sparkdl._base.typing import Array, Label
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import null_mask, parse_floats_recording_invalid, to_numpy_vector, trim_and_mask_missing
+from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind, to_fixed_binary
+from sparkdl.data.label_kinds.numbers import parse_amounts
+from sparkdl.data.labels import match_spellings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.storage_fields import StorageField, build_type_error, get_max_float
+from sparkdl.data.text_labels import find_missing_labels
 
 
 class Mixed(LabelKind):
@@ -36,10 +42,13 @@ class Mixed(LabelKind):
         batch.problems.add(batch.spec.label_name, "null", np.flatnonzero(np.isnan(y).all(axis=1)), "null")
         return to_fixed_binary(y)
 
+    def list_row_labels(self, spec: DataSpec) -> tuple[str, ...]:
+        return ()
+
     def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:
         known = trained.label_classes
         classes = {name: merge_classes(known.get(name, ()), own) for name, own in spec.label_classes.items()}
-        return replace(super().inherit(spec, trained), label_classes=classes)
+        return replace(spec, label_classes=classes, label_unit=trained.label_unit or spec.label_unit)
 
 
 def count_outputs(classes: tuple[Label, ...]) -> int:
@@ -53,34 +62,45 @@ def list_output_widths(spec: DataSpec) -> list[int]:
 
 
 def merge_classes(known: tuple[Label, ...], found: tuple[Label, ...]) -> tuple[Label, ...]:
-    """Return the `known` classes, followed by the new ones in `found`. Letter case and type are ignored."""
-    classes: dict[str, Label] = {}
-    for label in (*known, *found):
-        classes.setdefault(fold_class(label), label)
-    return tuple(classes.values())
+    """Return the `known` classes, followed by the new ones in `found`."""
+    return (*known, *itertools.compress(found, find_classes(known, found) < 0))
 
 
-def fold_class(label: Label) -> str:
-    """Return a key that ignores a class's letter case and type, which differs between files and libraries."""
-    text = str(int(label) if isinstance(label, float) and label.is_integer() else label).strip().casefold()
-    text = re.sub(r"^(-?\d+)\.0*$", r"\1", text)
-    return {"false": "0", "true": "1"}.get(text, text)
+def find_classes(classes: Sequence[Label], labels: Sequence[Label]) -> Array:
+    """Return each label's class index, or -1. Spellings match as for a single label, and types are ignored."""
+    return match_spellings(pa.array(map(_spell, classes), pa.string()), pa.array(map(_spell, labels), pa.string()))
+
+
+def _spell(label: Label) -> str:
+    """Write a class as text that does not depend on its type, which differs between files and libraries."""
+    text = str(int(label) if isinstance(label, float) and label.is_integer() else label)
+    text = re.sub(r"^\s*(-?\d+)\.0*\s*$", r"\1", text)
+    return {"false": "0", "true": "1"}.get(text.strip().casefold(), text)
+
+
+def list_missing_classes(spec: DataSpec, name: str, labels: Collection[Any], classes: Collection[Label]) -> set[Any]:
+    """Return those distinct values of the label `name` that mark a missing class. `classes` are known to be real."""
+    texts = [label for label in labels if isinstance(label, str)]
+    marks = {"", "nan", str(spec.unlabelled)} if spec.unlabelled is not None else {"", "nan"}
+    found = {label for label in labels if _spell(label).strip() in marks}
+    return found if name in spec.text else found.union(find_missing_labels(texts, spec, classes))
 
 
 def _read_column(batch: LabelBatch, name: str) -> Array:
+    spec = batch.spec
     values = get_decoded_column(batch.rows, name)
-    is_string = is_text(values.type) or pa.types.is_null(values.type)
-    classes = batch.spec.label_classes.get(name, ())
-    if is_string:
-        values = trim_and_mask_missing(values, ["", *batch.spec.missing])
-    if classes:
-        index = {fold_class(label): i for i, label in enumerate(classes)} | {"nan": np.nan}
+    if pa.types.is_null(values.type):
+        return np.full(len(values), np.nan)
+    if classes := spec.label_classes.get(name):
         encoded = values.dictionary_encode()
-        codes = [index.get(fold_class(label), len(classes)) for label in encoded.dictionary.to_pylist()]
-        return np.asarray(np.take([*codes, np.nan], encoded.indices.fill_null(-1).to_numpy()))
-    numbers = parse_floats_recording_invalid(name, batch.standardize(values), batch.problems) if is_string else values
+        labels = encoded.dictionary.to_pylist()
+        missing = list_missing_classes(spec, name, labels, classes)
+        others = [np.nan if label in missing else len(classes) for label in labels]
+        index = find_classes(classes, labels)
+        return np.asarray(np.r_[np.where(index < 0, others, index), np.nan][encoded.indices.fill_null(-1).to_numpy()])
+    numbers = parse_amounts(batch, name, values) if is_text(values.type) else values
     y = to_numpy_vector(numbers, np.float64) + 0.0  # -0.0 equals 0.0
-    y[null_mask(values) | np.isnan(y)] = np.nan  # one bit pattern, for the row's hash
+    y[null_mask(numbers) | np.isnan(y) | (y == spec.unlabelled)] = np.nan  # one bit pattern, for the row's hash
     huge = np.flatnonzero(np.abs(y) > batch.storage.largest)
-    batch.problems.add(name, f"not finite in {batch.spec.dtype}", huge, y[huge[:1]].tolist())
+    batch.problems.add(name, f"not finite in {spec.dtype}", huge, y[huge[:1]].tolist())
     return y

@@ -68,10 +68,15 @@ class Numbers(LabelKind):
             _check_domain(batch, y)
             return to_fixed_binary(y)
         if batch.storage.kind == "float" and is_text((values := get_decoded_column(rows, name)).type):
-            unit = spec.label_unit
-            numbers = parse_numeric_labels(name, values, spec.missing, batch.problems, batch.standardize, unit=unit)
-            rows = pa.record_batch({name: numbers})
+            rows = pa.record_batch({name: parse_amounts(batch, name, values)})
         return read_scalars(batch, rows)
+
+
+def parse_amounts(batch: LabelBatch, name: str, texts: pa.Array) -> pa.Array:
+    """Parse the text of the label `name` as float64, in its unit. Missing values become null."""
+    units = batch.spec.label_unit
+    unit = units if isinstance(units, str) else units.get(name, "")
+    return parse_numeric_labels(name, texts, batch.spec.missing, batch.problems, batch.standardize, unit=unit)
 
 
 def get_label_type(spec: DataSpec, schema: pa.Schema) -> pa.DataType:

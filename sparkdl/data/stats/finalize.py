@@ -125,7 +125,7 @@ def build_data_info(
         _compute_target_mean_and_std(spec, stats),
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
-        detected={"columns": {spec.label: label_format}} if label_format else {},
+        detected={"columns": {spec.label_name: label_format}} if label_format else {},
         lengths=None if stats.table is None else stats.table.summarize_lengths(),
         _path_columns=packing._path_columns,
         _label_summary=_summarize_labels(stats, spec, labels, sum(valid)),

@@ -161,7 +161,7 @@ def resolve_arguments(
         decisions.append(Decision(full_tuning.SOURCE, flatten_network(settings.net)))
     if not knows_task and weights is None:
         data_spec = add_detected_task(data, data_spec, settings.loss, name_network(settings.net), plan)
-    data_spec, own_loss = resolve_several_labels(data, data_spec, settings.loss, settings.net, plan)
+    data_spec, own_loss = resolve_several_labels(data, data_spec, settings.loss, settings.net, plan, weights)
     settings = replace(settings, loss=own_loss)
     data_spec, position_loss, default_net = resolve_label(data, data_spec, settings.loss, settings.net)
     if default_net is not None:

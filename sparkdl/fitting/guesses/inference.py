@@ -2,42 +2,36 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import pyarrow as pa
 
 from sparkdl._base.logs import inform
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_spark_image_type, is_text
+from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.spec import MULTITASK, DataSpec
-from sparkdl.data.stats.label_checks import suggest_other_task
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
 from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.guesses.choice import choose
-from sparkdl.fitting.guesses.class_numbers import holds_classes
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.features import order_texts
 from sparkdl.fitting.guesses.label_detection import detect_task
-from sparkdl.fitting.guesses.label_reading import read_labelled_sample
-from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, infer_task
+from sparkdl.fitting.guesses.label_reading import infer_label_task, read_labelled_sample
 from sparkdl.fitting.guesses.look_alikes import review_integer_lists
 from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 from sparkdl.fitting.guesses.reading import sample_and_profile
 from sparkdl.fitting.guesses.row_ids import list_row_ids
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.fitting.guesses.several_labels import needs_own_tasks
-from sparkdl.tasks import Task
-from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION, takes_classes
+from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION
 
 log = logging.getLogger(__name__)
 
@@ -66,9 +60,9 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     # The loss, a module or a resumed run may have decided what several labels mean.
     may_be_mixed = given.task in (None, REGRESSION.name) and not (given.reads_label_lists or given.resumed_features)
     is_mixed = MULTITASK in (given.task, given.resumed_task)
-    is_mixed = is_mixed or (may_be_mixed and needs_own_tasks(source, sample, spec, given))
+    is_mixed = is_mixed or (may_be_mixed and needs_own_tasks(source, sample, columns, spec, given, masks=True))
     if given.label_kind is None and given.unlabeled_task is None and not is_mixed:
-        task, is_declared = _infer_task(source, sample, columns, spec, given)
+        task, is_declared = infer_label_task(source, sample, columns, spec, given)
     config = _report(choose(columns, task, data, given))
     if is_declared:
         config = replace(config, task=CLASSIFICATION.name)
@@ -150,40 +144,3 @@ def _list_leaves(name: str, dtype: pa.DataType, ignored: Collection[str]) -> lis
     fields = {f"{name}.{field.name}": field.type for field in dtype}
     kept = {path: kind for path, kind in fields.items() if path.lower() not in ignored}
     return [leaf for path, kind in kept.items() for leaf in _list_leaves(path, kind, ignored)]
-
-
-def _infer_task(
-    source: Source, sample: pa.Table, columns: Sequence[ColumnProfile], spec: DataSpec, given: Selection
-) -> tuple[Task, bool]:
-    """Infer the task, such as classification or regression, from the label column.
-
-    Also return whether the spec must name the task, because the classes resemble amounts or tags.
-    The data may be sorted by label, so the distinct labels of all rows are read unless `sample` is conclusive.
-    """
-    label = sample[spec.label_columns[0]]
-    dtype = get_logical_type(label.type)
-    if is_list(dtype):
-        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task), False
-    count = partial(source.count_rows, spec.label_columns) if given.reviews_guesses else None
-    # A resumed run may have read prices as classes.
-    family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
-    batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)
-    sampled = label.drop_null().to_pylist() if is_number(dtype) else []
-    if pa.types.is_boolean(dtype) and len(spec.label_columns) == 1:
-        batches = ()
-    elif pa.types.is_integer(dtype) or any(float(value) % 1 > 0 for value in sampled):
-        batches = itertools.chain([sampled], batches)  # which may imply regression, whatever the other rows hold
-    seen: set[Any] = set()
-
-    def read_batches() -> Iterator[Sequence[Any]]:
-        for batch in batches:
-            seen.update(batch)
-            yield batch
-
-    def are_classes(read_labels: Callable[[], set[Any]]) -> bool:
-        if given.resumed_features:
-            return given.resumed_task == "classification"
-        return holds_classes(spec.label_name, sample, columns, given.modality, read_labels)
-
-    task = infer_task(spec, dtype, read_batches(), family, count_rows=count, are_classes=are_classes)
-    return task, takes_classes(task.default_loss) and bool(given.has_row_labels or suggest_other_task(seen - {None}))

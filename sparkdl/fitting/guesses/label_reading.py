@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,13 +21,16 @@ from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import find_file_format, open_source
 from sparkdl.data.spec import SEGMENTATION, TAGGING, DataSpec
+from sparkdl.data.stats.label_checks import suggest_other_task
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
 from sparkdl.fitting.arguments.function_losses import convert_pixel_loss, is_foreign_loss, resolve_position_loss
+from sparkdl.fitting.guesses.class_numbers import holds_classes
 from sparkdl.fitting.guesses.label_detection import detect_task, may_tag, request_tags
-from sparkdl.fitting.guesses.labels import collect_distinct
+from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, collect_distinct, infer_task
+from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.guesses.targets import MAX_TAG_STRINGS, MAX_TAGS, add_tags, may_hold_tags
@@ -35,6 +40,7 @@ from sparkdl.nn import Layer, Loss, PerPixel
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
+from sparkdl.tasks import Task
 from sparkdl.tasks.registry import (
     TASKS,
     check_loss_suits_labels,
@@ -56,6 +62,43 @@ def read_labelled_sample(source: Source, spec: DataSpec, features: Sequence[str]
     if sentences and may_tag(spec, given) and any(are_words(each.drop_null().to_pylist()) for each in texts):
         return source.read_sample([*names, *sentences])
     return sample
+
+
+def infer_label_task(
+    source: Source, sample: pa.Table, columns: Sequence[ColumnProfile], spec: DataSpec, given: Selection
+) -> tuple[Task, bool]:
+    """Infer the task, such as classification or regression, from the label column.
+
+    Also return whether the spec must name the task, because the classes resemble amounts or tags.
+    The data may be sorted by label, so the distinct labels of all rows are read unless `sample` is conclusive.
+    """
+    label = sample[spec.label_columns[0]]
+    dtype = get_logical_type(label.type)
+    if is_list(dtype):
+        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task), False
+    count = partial(source.count_rows, spec.label_columns) if given.reviews_guesses else None
+    # A resumed run may have read prices as classes.
+    family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
+    batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)
+    sampled = label.drop_null().to_pylist() if is_number(dtype) else []
+    if pa.types.is_boolean(dtype) and len(spec.label_columns) == 1:
+        batches = ()
+    elif pa.types.is_integer(dtype) or any(float(value) % 1 > 0 for value in sampled):
+        batches = itertools.chain([sampled], batches)  # which may imply regression, whatever the other rows hold
+    seen: set[Any] = set()
+
+    def read_batches() -> Iterator[Sequence[Any]]:
+        for batch in batches:
+            seen.update(batch)
+            yield batch
+
+    def are_classes(read_labels: Callable[[], set[Any]]) -> bool:
+        if given.resumed_features:
+            return given.resumed_task == "classification"
+        return holds_classes(spec.label_name, sample, columns, given.modality, read_labels)
+
+    task = infer_task(spec, dtype, read_batches(), family, count_rows=count, are_classes=are_classes)
+    return task, takes_classes(task.default_loss) and bool(given.has_row_labels or suggest_other_task(seen - {None}))
 
 
 def add_detected_task(

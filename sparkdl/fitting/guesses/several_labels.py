@@ -3,84 +3,120 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.typing import Label
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.label_kinds.mixed import fold_class, merge_classes
+from sparkdl.data.label_kinds.mixed import list_missing_classes, merge_classes
+from sparkdl.data.labels import merge_spellings
 from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import is_categorical
 from sparkdl.data.spec import MULTITASK, DataSpec
+from sparkdl.data.stats.label_checks import check_class_labels
 from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.data.text_labels import split_numbers_and_words
 from sparkdl.data.threshold import find_evident_positive
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.guesses.label_reading import infer_label_task
 from sparkdl.fitting.guesses.labels import collect_distinct
+from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
+from sparkdl.fitting.guesses.reading import infer_label_unit
 from sparkdl.fitting.guesses.selection import Selection
-from sparkdl.fitting.guesses.stored import read_resumed_settings
+from sparkdl.fitting.guesses.stored import read_resumed_settings, read_stored_spec
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
-from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION, TASKS, is_fallback_loss, rules_out_classes
+from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION, TASKS, is_fallback_loss, rules_out_classes
 
 MAX_CLASSES = 1_000
 
 
-def needs_own_tasks(source: Source, sample: pa.Table, spec: DataSpec, given: Selection | None = None) -> bool:
-    """Return whether several labels need the task "multitask", because they differ in kind or some are missing.
+def needs_own_tasks(
+    source: Source, sample: pa.Table, columns: Sequence[ColumnProfile], spec: DataSpec, given: Selection, *, masks: bool
+) -> bool:
+    """Return whether several labels need the task "multitask", because they are neither all amounts nor all 0 or 1.
 
-    Missing labels count only if `given` is passed, which means that the configuration is being inferred. With an
-    explicit configuration, they would change the task from one run to the next.
+    With `masks`, missing labels need it too. In an explicit configuration, they would change the task between runs.
     """
-    columns = [sample[name] for name in spec.label_columns]
-    types = [get_logical_type(column.type) for column in columns]
-    if len(columns) < 2 or not all(is_number(each) or is_text(each) or pa.types.is_null(each) for each in types):
+    names = spec.label_columns
+    types = [get_logical_type(sample[name].type) for name in names]
+    if len(names) < 2 or not all(is_number(each) or is_text(each) or pa.types.is_null(each) for each in types):
         return False
-    if given and not given.skips_invalid:
-        found = list(_count_nulls(sample.select(spec.label_columns).to_batches()))
+    if masks and not given.skips_invalid:
+        found = list(_count_nulls(sample.select(names).to_batches()))
         schema = "first long, second long, nulls long"
         is_whole = len(sample) < SAMPLE_ROWS
-        if found or (not is_whole and source.tally(spec.label_columns, _count_nulls, schema, "find null labels")):
+        if found or (not is_whole and source.tally(names, _count_nulls, schema, "find null labels")):
             return True
-    if given and given.task:
+    if given.task:
         return False
-    tasks = (_infer_task(source, name, column) for name, column in zip(spec.label_columns, columns, strict=True))
-    return any(map(is_text, types)) or len(set(tasks)) > 1
+    if any(map(is_text, types)) or spec.unlabelled is not None:
+        return True
+    if infer_label_task(source, sample, columns, spec, given)[0] is MULTILABEL:
+        return False
+    return any(_infer_task(source, sample, columns, spec, name, given) != REGRESSION.name for name in names)
 
 
 def resolve_several_labels(
-    source: Source, spec: DataSpec, loss: Any, net: Any, plan: CheckpointPlan | None
+    source: Source, spec: DataSpec, loss: Any, net: Any, plan: CheckpointPlan | None, weights: object
 ) -> tuple[DataSpec, Any]:
-    """Return the spec with each label's task and classes, and the loss, if the task is or should be "multitask".
+    """Return the spec with each label's task, classes and unit, and the loss, if the task is or should be "multitask".
+
+    A resumed run keeps its tasks and the order of its classes, and so does a fit that fine-tunes `weights`.
 
     Raises:
         ConfigError: If the tasks do not match the labels.
-        DataError: If a label has no values, too few classes or too many.
+        DataError: If a label's task is unclear, or it has too few classes or too many.
     """
     names = spec.label_columns
     has_no_loss = loss is None or is_fallback_loss(loss)
     is_open = has_no_loss and spec.task_name is None and not rules_out_classes(spec) and len(names) > 1
-    if is_open:  # a resumed run keeps its task
-        resumed = read_resumed_settings(plan)
-        is_open = not _takes_labels(net, spec) and (not resumed or resumed.get("data.task") == MULTITASK)
-    if source.data is None or not (is_open or spec.task_name == MULTITASK):
+    if source.data is None or not ((is_open and not _takes_labels(net, spec)) or spec.task_name == MULTITASK):
+        return spec, loss
+    resumed = read_resumed_settings(plan)
+    if is_open and resumed and resumed.get("data.task") != MULTITASK:
         return spec, loss
     if len(names) < 2 or not spec.label_tasks.keys() <= {*names}:
         raise ConfigError(
             f"A task per label needs several label columns that include its keys; got the labels {list(names)} and "
             f"tasks for {list(spec.label_tasks)}. Correct data.label or data.task."
         )
-    source = source.select(spec, names=names)
+    parent = read_stored_spec(weights)
+    tasks = _recall(spec, "label_tasks", resumed, parent)
+    features = spec.features if len(tasks) < len(names) else ()  # which may show that integers are classes
+    source = source.select(spec, names=[*features, *names])
     if len(source.get_fields(names)) < len(names):  # reported when the rows are read
         return spec, loss
-    sample = source.read_sample(names)
-    if is_open and not needs_own_tasks(source, sample, spec):
+    features = tuple(field.name for field in source.get_fields(features))
+    sample = source.read_sample([*features, *names])
+    columns = profile_columns(sample, features, source.rows, source.path or "")
+    given = Selection(features)
+    if is_open and not tasks and not needs_own_tasks(source, sample, columns, spec, given, masks=False):
         return spec, loss
-    tasks = {name: spec.label_tasks.get(name) or _infer_task(source, name, sample[name]) for name in names}
-    classes = {name: _collect_classes(source, spec, name) for name in names if tasks[name] == CLASSIFICATION.name}
-    spec = replace(spec, task=MULTITASK, label_tasks=tasks, label_classes=classes)
+    tasks = {name: tasks.get(name) or _infer_task(source, sample, columns, spec, name, given) for name in names}
+    amounts = [name for name in names if tasks[name] == REGRESSION.name]
+    known = _recall(spec, "label_classes", resumed, parent)
+    classes = {name: _collect_classes(source, spec, name, known.get(name, ())) for name in names if name not in amounts}
+    units = {name: infer_label_unit(_isolate(spec, name, REGRESSION.name), source).label_unit for name in amounts}
+    unit: Any = spec.label_unit or {name: unit for name, unit in units.items() if unit} or ""
+    spec = replace(spec, task=MULTITASK, label_tasks=tasks, label_classes=classes, label_unit=unit)
     return spec, TASKS[MULTITASK].default_loss if has_no_loss else loss
+
+
+def _recall(spec: DataSpec, key: str, resumed: Mapping[str, Any], parent: DataSpec | None) -> dict[str, Any]:
+    """Return a setting by label, from the spec, else from the resumed run, else from the initial model."""
+    own, inherited = getattr(spec, key), getattr(parent, key, {})
+    found = {n: own.get(n) or resumed.get(f"data.{key}.{n}") or inherited.get(n) for n in spec.label_columns}
+    return {name: value for name, value in found.items() if value}
+
+
+def _isolate(spec: DataSpec, name: str, task: str | None = None) -> DataSpec:
+    """Return the spec of a fit that has only the label `name`."""
+    text = tuple({name}.intersection(spec.text))
+    return DataSpec(spec.features, name, task=task, text=text, missing=spec.missing)
 
 
 def _count_nulls(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -96,45 +132,47 @@ def _takes_labels(net: Any, spec: DataSpec) -> bool:
     return is_lightning_module(net) or "labels" in arguments or arguments >= {*spec.label_columns}
 
 
-def _infer_task(source: Source, name: str, sample: pa.ChunkedArray) -> str:
-    """Infer one label's task: classification for booleans, 0 and 1, or words, and regression for other numbers.
+def _infer_task(
+    source: Source, sample: pa.Table, columns: Sequence[ColumnProfile], spec: DataSpec, name: str, given: Selection
+) -> str:
+    """Infer one label's task, as if it were the only label."""
+    if is_categorical(source, name):
+        return CLASSIFICATION.name
+    fix = f'With several labels, write task={{"{name}": "classification"}} or task={{"{name}": "regression"}}.'
+    try:
+        task, _ = infer_label_task(source, sample, columns, _isolate(spec, name), given)
+    except DataError as e:
+        raise DataError(f"{e} {fix}") from e
+    if task is MULTILABEL:
+        raise DataError(f"Each of several labels must hold one class or number; got lists in column {name!r}. {fix}")
+    return task.name
 
-    Numbers that are written as text count as numbers.
-    """
-    kind = get_logical_type(sample.type)
-    values = {value for value in sample.drop_null().to_pylist() if value == value}
-    if is_text(kind):
-        numbers, _ = split_numbers_and_words(values) or ((), ())
-        are_classes = {*numbers} <= {0, 1}
-    elif values <= {0, 1} and not pa.types.is_boolean(kind):  # the other rows may hold more
-        are_classes = all(v in (0, 1) or v != v for v in collect_distinct(source.iterate_distinct([name], 4), 4))
-    else:
-        are_classes = values <= {0, 1}
-    return CLASSIFICATION.name if are_classes else REGRESSION.name
 
-
-def _collect_classes(source: Source, spec: DataSpec, name: str) -> tuple[Any, ...]:
-    """Return the classes of the label `name`: those in the spec, followed by any others that occur in the data."""
-    found = collect_distinct(source.iterate_distinct([name], MAX_CLASSES + 1), MAX_CLASSES + 1)
-    values = {value.strip() if isinstance(value, str) else value for value in found if value == value}
-    values -= {"", *spec.missing}
+def _collect_classes(source: Source, spec: DataSpec, name: str, known: Sequence[Label]) -> tuple[Any, ...]:
+    """Return the classes of the label `name`: the `known` ones, followed by any others that occur in the data."""
+    values = collect_distinct(source.iterate_distinct([name], MAX_CLASSES + 1), MAX_CLASSES + 1)
+    values -= list_missing_classes(spec, name, values, known)
     if not all(isinstance(value, str | bool) for value in values):
         values = {int(v) for v in values} if all(float(v).is_integer() for v in values) else {*map(str, values)}
-    if values and values <= {0, 1}:
+    elif 0 < len(values) <= MAX_CLASSES and isinstance(min(values), str) and name not in spec.text:
+        counts = Counter[str]()
+        schema = "value string, unused long, count long"
+        for value, _, rows in source.tally([name], _count_texts, schema, "count the classes"):
+            counts[value] += rows * (value in values)
+        if not known:
+            check_class_labels(_isolate(spec, name, CLASSIFICATION.name), +counts)
+        values = {value.strip() for value in merge_spellings(+counts)}
+    if values and values <= {0, 1} and not known:
         values = {*map(type(min(values)), (0, 1))}
-    classes = merge_classes(spec.label_classes.get(name, ()), tuple(sorted(values)))
+    classes = merge_classes(tuple(known), tuple(sorted(values)))
     if not 2 <= len(classes) <= MAX_CLASSES:
         count = f"more than {MAX_CLASSES:,}" if len(classes) > MAX_CLASSES else len(classes)
         raise DataError(
             f"The label {name!r} must have 2 to {MAX_CLASSES:,} classes; got {count}. Remove it from the labels, or "
             f'set task={{"{name}": "regression"}} if it holds amounts.'
         )
-    if len(classes) != 2 or name in spec.label_classes or not isinstance(classes[1], str):
-        return classes
-    # A label's output and metrics are those of its second class.
-    counted = source.tally([name], _count_texts, "value string, unused long, count long", "count the classes")
-    counts = [sum(n for value, _, n in counted if fold_class(value) == fold_class(label)) for label in classes]
-    return classes[::-1] if find_evident_positive(classes, counts) == 0 else classes
+    # A label's output and metrics are those of its second class, so only the names may decide the order.
+    return classes[::-1] if not known and find_evident_positive(classes) == 0 else classes
 
 
 def _count_texts(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -223,9 +223,14 @@ class AdaptiveTrainer:
             self._phases.begin("train")
             tasks.append(fit_spec)
 
+        spec = self._config.resolve_spec()
+        if self.start is not None and (trained := self.start.data.spec).label_tasks:  # each output keeps its meaning
+            classes = {**trained.label_classes, **spec.label_classes}
+            spec = replace(spec, label_tasks={**trained.label_tasks, **spec.label_tasks}, label_classes=classes)
         model = fit_unless_interrupted(
             self._config,
             rows,
+            overrides={"spec": spec} if spec.label_tasks else {},
             hints=ColumnHints(value_counts=categories.get_counts(stale or ())),
             weights=self._config.model.weights,
             checkpoints=self._plan_checkpoints(selection, "", "refit"),
