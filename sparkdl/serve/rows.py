@@ -9,6 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
+from sparkdl.data.names import match_row
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 from sparkdl.serve.protocol import Row
@@ -30,11 +31,21 @@ def require_fields(rows: Sequence[Row], columns: Sequence[str], remedy: str = NU
             raise DataError(f"{e} {remedy}") from None
 
 
-def require_event_fields(rows: Sequence[Row], column: str, fields: Sequence[str]) -> None:
-    """Raise DataError if the rows have events, and all of them omit a field."""
-    sent = {name for row in rows for name in _merge_structs(row.get(column))}
-    if sent and (absent := [name for name in fields if sent.isdisjoint((name, name.partition(".")[0]))]):
+def align_events(rows: list[Row], column: str, fields: Sequence[str], allows_omitted: bool) -> list[Row]:
+    """Give all events in a column the same fields and types, as the rows of a request get the same columns.
+
+    Raises:
+        DataError: If every event omits a field, unless `allows_omitted`.
+    """
+    histories = [row[column] if isinstance(row.get(column), list) else [] for row in rows]
+    events = [match_row(event, fields) for history in histories for event in history if isinstance(event, dict)]
+    if events and not allows_omitted and (absent := [name for name in fields if not any(name in e for e in events)]):
         raise DataError(f"All events in column {column!r} omit the field {absent[0]!r}. Add it. {NULL_REMEDY}")
+    aligned = iter(unify_types([{name: event.get(name) for name in fields} for event in events], fields))
+    return [
+        row | {column: [next(aligned) if isinstance(event, dict) else event for event in history]} if history else row
+        for row, history in zip(rows, histories, strict=True)
+    ]
 
 
 def add_rows_with_other_fields(sample: list[Row], rows: list[Row]) -> list[Row]:

@@ -62,8 +62,8 @@ READING_SINCE = {
     6: ("embeds_rare_codes",),
     7: ("counts_distinct_ids", "caps_holdout"),
     8: ("reduces_jpegs", "hashes_sources", "weighs_statistics", "splits_amounts", "forgives_guesses", "finds_numbers"),
-    9: ("preserves_images", "reads_contents", "follows_modules", "skips_padding"),
-    10: ("balances_tokens", "reviews_guesses"),
+    9: ("preserves_images", "skips_padding"),
+    10: ("balances_tokens",),
 }
 # The `ReadingOptions` that no numbered version had. They are off in every record that lacks them.
 LATER_READING = (
@@ -74,6 +74,17 @@ LATER_READING = (
     "skips_unused_parameters",
     "splits_by_prompt",
 )
+# The options of 0.10.0 and earlier that only repeated a guess. A run now stores what it has decided.
+DROPPED_OPTIONS = frozenset({"follows_modules", "guesses_features", "reads_contents", "reviews_guesses"})
+# The keys of [data], and of its columns by kind, that the inference of the features may have set.
+INFERRED_KEYS = ("mean", "pad", "standardize", "std", "valid_fraction")
+INFERRED_KINDS = {
+    "audio": ("encoder",),
+    "categories": ("keeps_last", "length", "padding"),
+    "image": ("encoder",),
+    "sequence": ("length",),
+    "sparse_vector": ("numbers", "size"),
+}
 NGRAM_WORDS = 1000  # that the numbered versions read of a text by default
 METRIC_KEY = re.compile(r"(metrics|baseline|monitor|keep_best)$")  # the keys whose values name metrics
 # The `LocalStepPolicy` of versions 6 and 7. Earlier ones derived nothing, and checkpoints of later ones store theirs.
@@ -285,7 +296,7 @@ def _mark_custom_kinds(value: Any) -> Any:
 
 
 def _mark_text_columns(data: Any, release: str | None) -> Any:
-    """Copy a stored `DataInfo`, and add the options with which its release read text columns."""
+    """Copy a stored `DataInfo`, and add the options with which its release read texts and events."""
     if "table" not in (data or {}).get("preprocess", ()):
         return data
     data = copy.deepcopy(data)
@@ -293,6 +304,8 @@ def _mark_text_columns(data: Any, release: str | None) -> Any:
     if "splits_by_prompt" not in data.get("reading", ()):
         for kind in (kind for kind in kinds if kind["kind"] == "text" and not kind.get("encoder")):
             kind["_default_words"] = NGRAM_WORDS
+    for kind in (kind for kind in kinds if kind["kind"] == "events"):
+        kind.setdefault("zone", "UTC")  # in which 0.10.0 read all times without one
     for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):
         trained_by = kind.pop("_release", release)  # which 0.9.0 added when it saved such a model again
         if trained_by == "0.7.0":
@@ -320,7 +333,11 @@ def _upgrade_data(data: dict[str, Any]) -> dict[str, Any]:
     if name in LATER_TASKS and (data.get("replaces_task") or not was_built_in):
         spec["task"] = f"custom_{name}"
     reading = _list_stored_reading(spec.pop("defaults_version", 1)) | data.get("reading", {})
-    return data | {"spec": spec, "reading": reading}
+    return data | {"spec": spec, "reading": _drop_options(reading)}
+
+
+def _drop_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in DROPPED_OPTIONS}
 
 
 def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -333,15 +350,12 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
         revision = settings.pop("data.revision", 2 if "training.effort" in settings else 1)
         settings["run"] = {
             "learns_full_state": revision >= 2,
-            "reads_contents": revision >= 3,
-            "guesses_features": False,
-            "reviews_guesses": revision >= 4,
             "imports_training_step": revision >= 5,
             "scores_positive_class": False,
             "rate_chooses_tuning": False,
             "checks_int8": False,
         }
-    return settings
+    return settings | {key: _drop_options(settings[key]) for key in settings.keys() & {"run", "data.reading"}}
 
 
 def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
@@ -352,6 +366,49 @@ def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
+    if "inferred" in state.get("about", ()):
+        return state
+    state = _upgrade_numbered_checkpoint(state)
+    about = dict(state["about"])
+    if "settings" in about:
+        about.setdefault("bag_settings", about["settings"])
+        about |= {"settings": _upgrade_settings(about["settings"]), "inferred": _recover_inferred(about)}
+    return state | {"about": about}
+
+
+def _recover_inferred(about: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the `InferredConfig` that a checkpoint up to 0.10.0 implies, by its settings and its data."""
+    given = (about.get("resolved") or {}).get("given")
+    settings = given["settings"] if given else about["settings"]
+    if not settings.get("data.features") or "spec" not in (data := about.get("data") or {}):
+        return None
+    spec = data["spec"]
+    plain = {"kind": "other" if spec.get("image", "none") == "none" else "image"}
+    kinds = {}
+    for name in settings["data.features"]:
+        if (kind := settings.get(f"data.columns.{name}.kind")) in INFERRED_KINDS:
+            values = {key: settings.get(f"data.columns.{name}.{key}") for key in INFERRED_KINDS[kind]}
+            kinds[name] = {"kind": kind} | {key: value for key, value in values.items() if value is not None}
+    prefix = "data.label_tasks."
+    tasks = {key.removeprefix(prefix): task for key, task in settings.items() if key.startswith(prefix)}
+    options = {key: settings.get(f"data.{key}") for key in INFERRED_KEYS} | {"columns": kinds, "label_tasks": tasks}
+    array_network = "lstm_classifier" if spec.get("pad") else "cnn" if len(data["shape"]) == 3 else "mlp"
+    named = (settings.get("model") or {}).get("model.name")
+    has_tags = bool(spec.get("tags")) or settings.get("loss.name") == "binary_cross_entropy"
+    return {
+        "features": [(name, kinds.get(name, plain)) for name in settings["data.features"]],
+        "skipped": {},
+        "regression": spec.get("target") == "values" and not has_tags,
+        "multilabel": has_tags,
+        "ambiguous": [],
+        "network": named or ("tabular" if "table" in data["preprocess"] else array_network),
+        "task": settings.get("data.task"),
+        "options": {key: value for key, value in options.items() if value},
+        "asked": {"label": settings.get("data.label")},
+    }
+
+
+def _upgrade_numbered_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
     about = copy.deepcopy(state.get("about", {}))
     if "run" in about.get("settings", ()):
         return state

@@ -18,7 +18,7 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.inference.scoring import _reshape_samples
 from sparkdl.api.sources import read_rows
-from sparkdl.data import Audio, Categories, Chat, DataInfo, Events, Image, PaddedTensor, Tensor, Text
+from sparkdl.data import Audio, Categories, Chat, DataInfo, Image, PaddedTensor, Tensor, Text
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.in_memory import is_vector
 from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS
@@ -146,7 +146,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     and text pairs are split into two columns.
     """
     kinds = [info.spec.columns.get(name) for name in info.spec.features]
-    histories = (name for name, kind in info.spec.columns.items() if isinstance(kind, Events))
+    histories = (name for name, kind in info.spec.columns.items() if kind.fields)
     if isinstance(x, Mapping) and any(_is_history(x.get(name)) for name in histories):
         return [x]
     first = x[0] if isinstance(x, list | tuple) and x else None

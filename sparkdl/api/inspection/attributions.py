@@ -28,10 +28,9 @@ from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.api.inspection.explained_rows import MAX_REMOVED_EVENTS, ExplainedRows, list_output_owners
 from sparkdl.api.inspection.explanation_views import Section, plot_explanation, tabulate_explanation
 from sparkdl.compiled.dispatch import use_numpy_if
-from sparkdl.data import DataInfo, Events
+from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.tabular.kept_events import select_events, store_events
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
@@ -179,7 +178,7 @@ class Explainer:
 
     def count_predictions(self, scorer: Scorer) -> int:
         """Return an upper bound on the number of predictions that explaining one row and its events takes."""
-        removals = MAX_REMOVED_EVENTS * len(list_event_encoders(scorer.data.preprocess))
+        removals = MAX_REMOVED_EVENTS * sum(bool(kind.fields) for kind in scorer.data.spec.columns.values())
         return len(self.ranks) * (len(self.features) + 1) + removals
 
     def explain_rows(self, scorer: Scorer, rows: Iterable[pa.RecordBatch] | Array) -> Attributions:
@@ -330,7 +329,7 @@ def _encode_values(info: DataInfo, encoder: TableEncoder, row: Mapping[str, Any]
 
 def _encode_value(info: DataInfo, feature: Feature, row: Mapping[str, Any]) -> Array:
     name, kind = feature.column.name, feature.column.kind
-    if not isinstance(kind, Events):
+    if not kind.fields:
         return RawColumnValueEncoder(info, feature).encode_batch([row[name]])
     batch = pa.RecordBatch.from_pylist([{each: row[each] for each in (name, *kind.row_columns)}])
     fields, owners, _ = select_events(kind, name, batch, info.spec.missing)

@@ -19,8 +19,8 @@ from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.entries import expand_vectors
-from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder, list_event_encoders
 from sparkdl.data.tabular.kept_events import select_events, store_events
+from sparkdl.data.tabular.kinds.base import Feature
 
 MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.
 MAX_LISTED_EVENTS = 5
@@ -56,8 +56,9 @@ class ExplainedRows:
             name: {"name": name, "value": value, "typical": self._read_typical(name, value), "effect": float(effect)}
             for name, value, effect in zip(self.features, self._read_values(row), attributions, strict=True)
         }
-        for encoder in list_event_encoders(scorer.data.preprocess):
-            features[encoder.column.name] |= self._describe_events(encoder, row, x, output)
+        for encoder in getattr(scorer.data.preprocess, "features", ()):
+            if encoder.column.kind.fields:
+                features[encoder.column.name] |= self._describe_events(encoder, row, x, output)
         target = scorer.output_labels[-len(y) :][output]
         is_named = scorer.predicts_probabilities or isinstance(target, str) or len(y) > 1
         labels = scorer.data.spec.label_columns
@@ -103,12 +104,10 @@ class ExplainedRows:
         storage = info.match_training_column_types(resolve_column_storage(info.scoring_spec, row.schema))
         return list(features_to_array(row, storage)[0].ravel().tolist())
 
-    def _describe_events(
-        self, encoder: EventsFeatureEncoder, row: pa.RecordBatch, x: Array, output: int
-    ) -> dict[str, Any]:
+    def _describe_events(self, encoder: Feature, row: pa.RecordBatch, x: Array, output: int) -> dict[str, Any]:
         """Count the events that the model reads, and list those whose removal changes the prediction the most."""
         name = encoder.column.name
-        kind: Any = encoder.column.kind
+        kind = encoder.column.kind
         missing = self.scorer.data.spec.missing
         events = select_events(kind, name, row, missing)
         count = len(events.row)

@@ -25,8 +25,9 @@ UTC_NAMES = ("UTC", "Etc/UTC", "GMT", "+00:00")
 
 def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.ChunkedArray:
     """Return the list of events of each row. `row_data` and `event_data` are pandas DataFrames or Arrow tables."""
-    rows = _read_columns(row_data, join.time, join.key)
-    events = _read_columns(event_data, join.event_time, [*join.event_key, *(join.fields or ())], join.fields is None)
+    rows, _ = _read_columns(row_data, join.time, join.key)
+    names = [*join.event_key, *(join.fields or ())]
+    events, categoricals = _read_columns(event_data, join.event_time, names, join.fields is None)
     types = [{name: values.type for name, values in each.items()} for each in (rows, events)]
     fields = join.select_fields(types[1])
     clock, delay = join.choose_clock(*types)
@@ -59,20 +60,24 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
     stops = _bisect(known[order], now - delay, first, last)
     counts = np.minimum(stops - first, join.latest)
 
+    # A categorical keeps its type, which tells `fit` that its numbers are codes.
+    attached = [_shrink(events[name]).dictionary_encode() if name in categoricals else events[name] for name in fields]
     chunks = []
     bounds = np.flatnonzero(np.diff(np.cumsum(counts) // CHUNK_EVENTS)) + 1
     for chunk in np.split(np.arange(len(now)), bounds):
         offsets = np.concatenate([[0], np.cumsum(counts[chunk])])
         taken = order[np.arange(offsets[-1]) + np.repeat(stops[chunk] - offsets[1:], counts[chunk])]
         ages = (np.repeat(now[chunk], counts[chunk]) - times[taken]) / (DAY if clock == "time" else 1)
-        members = [stamps.take(taken), pa.array(ages), *(_shrink(events[name].take(taken)) for name in fields)]
+        members = [stamps.take(taken), pa.array(ages), *(_shrink(each.take(taken)) for each in attached)]
         structs = pa.StructArray.from_arrays(members, [join.event_time, join.name_age(fields), *fields])
         chunks.append(pa.ListArray.from_arrays(offsets, structs))
     return pa.chunked_array(chunks)
 
 
-def _read_columns(data: Any, time: str, names: Sequence[str], reads_all: bool = False) -> dict[str, pa.Array]:
-    """Read the time and the named columns, and optionally all others, as plain arrays."""
+def _read_columns(
+    data: Any, time: str, names: Sequence[str], reads_all: bool = False
+) -> tuple[dict[str, pa.Array], list[str]]:
+    """Read the time and the named columns, and optionally all others, as plain arrays. Also list the categoricals."""
     names = [time, *names]
     present = data.column_names if isinstance(data, pa.Table) else list(getattr(data, "columns", ()))
     others = [name for name in present if isinstance(name, str) and name.lower() not in map(str.lower, names)]
@@ -90,7 +95,9 @@ def _read_columns(data: Any, time: str, names: Sequence[str], reads_all: bool = 
         columns[name] = values
     if pa.types.is_floating(table[time].type) and table[time].null_count == len(table):  # as pandas types no values
         columns[time] = pa.nulls(len(table))
-    return columns
+    return columns, [
+        name for name in names if pa.types.is_dictionary(table[name].type) and not table[name].type.ordered
+    ]
 
 
 def _shrink(values: pa.Array) -> pa.Array:

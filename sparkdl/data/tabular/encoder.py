@@ -24,13 +24,13 @@ from sparkdl.data.tabular.features import feature_from_json, feature_to_json
 from sparkdl.data.tabular.frequencies import Frequencies, summarize_frequencies
 from sparkdl.data.tabular.kinds.base import Feature, Kind, TableColumn, UnusedCompanion
 from sparkdl.data.tabular.kinds.categories import Category, CategoryFeatureEncoder
-from sparkdl.data.tabular.kinds.events import Events
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder, NumberFeatureEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.values import split_row_bytes_by_column
+from sparkdl.data.tabular.vocabulary import MAX_CASELESS, Vocabulary
 from sparkdl.errors import ConfigError
 
 
@@ -47,6 +47,7 @@ class TableEncoder:
         statistics: The target statistics, which are the last input.
         value_counts: The (value, count) tables from which `fit` has just built the vocabularies. They are not saved.
         frequencies: A summary of those counts by column. It is saved, so that a resumed fit has the same sparse tables.
+        spellings: For scoring, the known categories by column, which new values match in any letter case.
     """
 
     features: tuple[Feature, ...]
@@ -54,6 +55,7 @@ class TableEncoder:
     statistics: TargetStatistics | None = field(default=None, kw_only=True)
     value_counts: Mapping[str, pa.Table] | None = field(default=None, kw_only=True, repr=False)
     frequencies: Mapping[str, Frequencies] | None = field(default=None, kw_only=True, repr=False)
+    spellings: Mapping[str, Vocabulary] | None = field(default=None, kw_only=True, repr=False)
 
     @classmethod
     def fit(
@@ -151,9 +153,25 @@ class TableEncoder:
             yield feature, at
 
     @cached_property
+    def scoring_encoder(self) -> TableEncoder:
+        """A copy with `spellings`. A fit has none, because its rows' hashes must not depend on the encoder."""
+        if self.spellings is not None:
+            return self
+        keys = {} if self.statistics is None else self.statistics.vocabularies
+        spellings = {}
+        for feature in self.features:
+            own = feature.index_vocabulary
+            if own is not None and own.values.type == pa.string() and 0 < len(own.values) <= MAX_CASELESS:
+                more = keys.get(feature.column.name)
+                both = own if more is None else Vocabulary(pa.chunked_array([own.values, more.values]).unique())
+                spellings[feature.column.name] = both
+        return replace(self, spellings=spellings)
+
+    @cached_property
     def key_encoder(self) -> TableEncoder:
         """An encoder of the same columns, in which those with target statistics end in their key or their time."""
-        return TableEncoder(tuple(map(self._build_key_feature, self.features)))
+        features = tuple(map(self._build_key_feature, self.features))
+        return TableEncoder(features, spellings=self.scoring_encoder.spellings)
 
     def _build_key_feature(self, feature: Feature) -> Feature:
         name = feature.column.name
@@ -265,7 +283,7 @@ class TableEncoder:
     @property
     def has_unstructured_columns(self) -> bool:
         """Whether a column holds text, images, sparse vectors or tensors of varying size."""
-        return any(column.is_variable_length and not isinstance(column.kind, Events) for column in self.columns)
+        return any(column.kind.is_unstructured for column in self.columns)
 
     @cached_property
     def _has_variable_length_columns(self) -> bool:
@@ -333,4 +351,5 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
             columns[i] = replace(old.column, scale=old.index_vocabulary._scale)
     trained = "the model was trained on"
     table = align_column_types(columns, packing.features.table, trained, digit_strings=digit_strings)
-    return replace(packing, features=replace(packing.features, table=table), learns_vocabularies=preprocess.grows)
+    features = replace(packing.features, table=table, spellings=preprocess.spellings)
+    return replace(packing, features=features, learns_vocabularies=preprocess.grows)
