@@ -15,6 +15,7 @@ from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, Placement
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
+from sparkdl.data.io.scored_inputs import LenientColumns
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries
@@ -146,4 +147,5 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
 
     Text files are read with the model's column types and CSV options. `labelled` also reads the label and weight.
     """
-    return open_local(data).select(info.evaluation_spec if labelled else info.scoring_spec, info).iterate_batches()
+    source = open_local(data).select(info.evaluation_spec if labelled else info.scoring_spec, info)
+    return LenientColumns.of(None if source.path else info).check(source.iterate_batches())  # files check themselves

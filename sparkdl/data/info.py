@@ -169,6 +169,14 @@ class DataInfo:
         return replace(spec, shape=self.shape)
 
     @property
+    def scoring_preprocess(self) -> Preparation:
+        """The preprocessing of new rows, whose categories may have another letter case.
+
+        :meta private:
+        """
+        return self.preprocess.scoring_encoder if isinstance(self.preprocess, TableEncoder) else self.preprocess
+
+    @property
     def evaluation_spec(self) -> DataSpec:
         """The DataSpec for reading labeled test data: features encoded as in training, and no validation split."""
         spec = self.spec
@@ -203,7 +211,7 @@ class DataInfo:
             found = map(self.detected.get("columns", {}).get, packing.features.columns)
             formats = tuple(each if each in (DECIMAL_POINT, DECIMAL_COMMA) else "" for each in found)
             return replace(packing, features=replace(packing.features, formats=formats))
-        return match_training_types(packing, self.preprocess)
+        return match_training_types(packing, self.scoring_preprocess)
 
     def add_file_formats(self, kinds: Mapping[str, Kind]) -> dict[str, Kind]:
         """Make column kinds read strings in the number and date formats of the training files."""

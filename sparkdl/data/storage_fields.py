@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -23,6 +24,7 @@ from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import DataError
 
@@ -56,6 +58,7 @@ class StorageField:
         pixel_range: The values that become black and white in image files of more than 8 bits.
         payloads: What the shards store instead of an image's pixels: "originals" for random crops, or "files" where
             those are smaller.
+        spellings: The known categories by column, which scored values match in any letter case.
     """
 
     columns: tuple[str, ...]
@@ -70,6 +73,9 @@ class StorageField:
     learnt: bool = False
     largest: float = float(np.finfo(np.float64).max)
     formats: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    spellings: Mapping[str, Vocabulary] | None = dataclasses.field(
+        default=None, kw_only=True, compare=False, repr=False
+    )
     pads: bool = dataclasses.field(default=False, kw_only=True)
     crop_fraction: float = dataclasses.field(default=1.0, kw_only=True)
     reduces_jpegs: bool = dataclasses.field(default=False, kw_only=True)

@@ -9,6 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
+from sparkdl.data.io.scored_inputs import UnreadableInputError
 from sparkdl.data.names import match_row
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
@@ -107,6 +108,8 @@ def score_readable_rows[T](
         try:
             results.append((part, score([rows[i] for i in part])))
             continue
+        except UnreadableInputError:  # whose parts would pass as a few odd values
+            raise
         except DataError:
             by_types = defaultdict(list)
         for i in part:

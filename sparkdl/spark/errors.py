@@ -112,7 +112,8 @@ def convert_ingest_error(error: Exception) -> Exception:
     text = str(error)
     is_query_error = isinstance(error, PySparkException) and not isinstance(error, PythonException)
     is_query_error = is_query_error and OUT_OF_MEMORY not in text
-    if is_query_error or f"{DataError.__module__}.{DataError.__name__}" in text or READ_ERROR.search(text):
+    is_data_error = f"{DataError.__module__}.{DataError.__name__}" in text or "UnreadableInputError: " in text
+    if is_query_error or is_data_error or READ_ERROR.search(text):
         return DataError(summarize_error(error))
     return TrainingError(f"Spark could not prepare the data: {summarize_error(error)}")
 

@@ -1,28 +1,32 @@
-"""Relay of the executors' warnings about feature columns to the driver's log, while Spark scores a DataFrame."""
+"""What the driver learns about the values that Spark scores: it checks the first rows, and logs the tasks' warnings."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from urllib.parse import unquote
 
-import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark import Accumulator, AccumulatorParam, TaskContext
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
 
+from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl.data import DataInfo
+from sparkdl.data.io.scored_inputs import LenientColumns
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.stats import dataset
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular import records, warnings
-from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.tasks.groups import collect
 
 log = logging.getLogger(__name__)
 
 CHECKED_ROWS = 100_000
+FILE = "__sparkdl_file"
 RELAYED = (dataset.__name__, records.__name__, warnings.__name__)
 Messages = dict[str, str]  # the first message of each template and column
 
@@ -44,17 +48,38 @@ def create_relay(spark: SparkSession) -> Accumulator[Messages] | None:
     return None if is_connect_session(spark) else spark.sparkContext.accumulator({}, _FirstMessages())
 
 
-def report_unreadable_values(df: DataFrame, info: DataInfo) -> None:
-    """Log the unreadable values in the first rows of `df`, on Spark Connect, whose executors can relay nothing."""
-    if not is_connect_session(df.sparkSession) or df.isStreaming or not isinstance(info.preprocess, TableEncoder):
-        return
+def check_first_rows(df: DataFrame, info: DataInfo) -> bool:
+    """Raise DataError if a feature is mostly unreadable in the first rows of `df`, or in one of their files.
+
+    On Spark Connect, whose executors can relay nothing, also log the unreadable values.
+
+    Returns:
+        Whether no unchecked rows remain.
+    """
     strings = {name for name, kind in df.dtypes if kind == "string"}
-    columns = [c for c in info.preprocess.columns if c.name in strings and records.is_lenient(c, pa.string())]
-    if columns:
-        rows = df.select(*(quote_column(column.name) for column in columns)).limit(CHECKED_ROWS)
-        for column, values in zip(columns, collect(rows).columns, strict=True):
-            problems = InvalidRowCollector(len(values))  # which the job itself reports
-            records.read_leniently(column, values.combine_chunks(), info.spec.missing, problems)
+    lenient = LenientColumns.of(info)
+    columns = [column for column in lenient.columns if column.name in strings]
+    if not columns or df.isStreaming:
+        return not columns
+    selected = [quote_column(column.name) for column in columns]
+    rows = collect(df.select(*selected, _find_file_column(df).alias(FILE)).limit(CHECKED_ROWS))
+    for path in pc.unique(rows[FILE]).drop_null().to_pylist():
+        in_file = rows.filter(pc.equal(rows[FILE], path))
+        list(lenient.check(in_file.to_batches(), str(redact(unquote(path)))))
+    is_complete = len(rows) < CHECKED_ROWS
+    list(lenient.check(rows.to_batches(), "the input" if is_complete else "the first rows"))
+    for column in columns if is_connect_session(df.sparkSession) else ():
+        records.read_leniently(column, rows[column.name].combine_chunks(), info.spec.missing, None)
+    return is_complete
+
+
+def _find_file_column(df: DataFrame) -> Column:
+    """Return each row's file if the query reads rows straight from files, and otherwise null."""
+    with suppress(*SPARK_ERRORS):
+        path = df.metadataColumn("_metadata")["file_path"]
+        if df.select(path).columns:
+            return path
+    return F.lit(None).cast("string")
 
 
 @contextmanager

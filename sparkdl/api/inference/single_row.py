@@ -22,6 +22,7 @@ from sparkdl._base.typing import Array
 from sparkdl.data import Category, DataInfo
 from sparkdl.data.io.normalize import normalize_string_array, trim_and_mask_missing
 from sparkdl.data.io.python_times import convert_numpy_time
+from sparkdl.data.io.scored_inputs import MAX_UNREADABLE, LenientColumns
 from sparkdl.data.names import match_row
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
@@ -197,7 +198,9 @@ class RawColumnValueEncoder:
         alone: dict[str, Any] = {"features": (self._name,), "columns": {}, "entries": {}, "text": ()}
         is_ambiguous = bool(self._companions) and not self._feature.column.is_variable_length  # a vector adds its own
         spec = replace(self._whole.spec, **alone, ambiguous=(self._name,) * is_ambiguous, handle_invalid="error")
-        return replace(self._whole, spec=spec, preprocess=TableEncoder((self._feature, *self._companions)))
+        spellings = cast(TableEncoder, self._whole.scoring_preprocess).spellings
+        encoder = TableEncoder((self._feature, *self._companions), spellings=spellings)
+        return replace(self._whole, spec=spec, preprocess=encoder)
 
     @cached_property
     def _encode_value(self) -> Callable[[Any], Sequence[float]]:
@@ -234,7 +237,15 @@ class RawColumnValueEncoder:
             rows = self._encode_and_cache(values)
         if len(rows) >= MIN_EMPTY_ROWS and all(list(row) == self._encoded_null for row in rows):
             raise ValueError("The column may be empty, which deserves a warning.")
+        if len(rows) > MAX_UNREADABLE and self._is_lenient:
+            texts = (row for value, row in zip(values, rows, strict=True) if isinstance(value, str))
+            if sum(list(row) == self._encoded_null for row in texts) > MAX_UNREADABLE:
+                raise ValueError("The column may be mostly unreadable.")
         return rows
+
+    @cached_property
+    def _is_lenient(self) -> bool:
+        return bool(LenientColumns.of(self._info).columns)
 
     @cached_property
     def _encoded_null(self) -> list[float]:

@@ -20,13 +20,14 @@ from pyspark.sql import types as T
 from sparkdl._base.device_jobs import fix_weights
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
-from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings, report_unreadable_values
+from sparkdl.api.inference.executor_warnings import check_first_rows, create_relay, relay_warnings
 from sparkdl.api.inference.placement import adapt_cost
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.compiled.dispatch import is_left_to_size, iterate_with_numpy, use_numpy_in_thread
 from sparkdl.data import DataInfo
+from sparkdl.data.io.scored_inputs import LenientColumns
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
@@ -95,7 +96,7 @@ def transform(
     scorer.data.match_training_column_types(resolve_dataframe_storage(as_trained, spec))
     if not outputs:
         return df
-    report_unreadable_values(as_trained, scorer.data)
+    is_checked = check_first_rows(as_trained, scorer.data)
     scorer = scorer.place(as_trained)
     is_on_cpu = scorer.model.device == "cpu"
     inputs = df.columns
@@ -114,7 +115,7 @@ def transform(
         sources[COPY] = COPY
     arguments, groups = combine_columns_into_arrays(df, list(sources.values()))
     to_batch = partial(_rebuild_batch_from_udf_arguments, list(sources), groups)
-    score = create_scoring_udf(df.sparkSession, scorer, to_batch, is_small=is_small)
+    score = create_scoring_udf(df.sparkSession, scorer, to_batch, is_small=is_small, is_checked=is_checked)
     struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
     # Spark would push a filter on a plain column below the projection, and run the UDF twice. It pushes only the
     # filters on other columns below a generator.
@@ -188,19 +189,22 @@ def create_scoring_udf(
     output: str | None = None,
     *,
     is_small: bool = False,
+    is_checked: bool = False,
 ) -> Any:
     """Broadcast the model and create a UDF that returns a struct of the scorer's columns, or only `output`.
 
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns. A small job uses NumPy.
+    Unless the driver has checked all rows, each task refuses rows that are mostly unreadable.
     """
     model, params = fuse_for_inference(scorer.model, scorer.params)
     broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data), owner=scorer.params)
     outputs = scorer.outputs
+    lenient = LenientColumns.of(None if is_checked else scorer.data)
     split = _enable_batch_splitting_for_large_outputs(spark, scorer)
     relay = create_relay(spark) if isinstance(scorer.data.preprocess, TableEncoder) else None
 
     def score_argument_batches(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
-        batches = itertools.starmap(to_batch, arguments)
+        batches = lenient.check(itertools.starmap(to_batch, arguments))
         with relay_warnings(relay):
             results = replace(_load_broadcast_scorer(broadcast), outputs=outputs).score_batches(batches, split)
             for scored in iterate_with_numpy(results) if is_small else results:

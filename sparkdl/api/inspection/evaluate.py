@@ -113,7 +113,9 @@ def _sum_over_examples(
     classes = len(info.classes)
     with ExitStack() as stack:
         backend, shards = stack.enter_context(
-            materialize_shards(source, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info)
+            materialize_shards(
+                source, spec, labels=labels, preprocess=info.scoring_preprocess, workers=workers, info=info
+            )
         )
         stack.enter_context(use_numpy_if(not separates_copies and shards.info.train_rows < find_row_limit(scorer)))
         if separates_copies and has_clusters(shards, backend):

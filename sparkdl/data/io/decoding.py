@@ -88,6 +88,7 @@ class TextParserState:
         has_quotes: Whether the quote character occurs.
         has_quoted_fields: Whether any field is enclosed in quotes.
         long_numbers: The paths of the JSON fields with integers that a double may round. Only for scoring in place.
+        keys: The names of the columns in the rows that were scanned.
     """
 
     path: str
@@ -98,6 +99,7 @@ class TextParserState:
     uses_fallback_encoding: bool = False
     has_quotes: bool = False
     has_quoted_fields: bool = False
+    keys: list[str] = field(default_factory=list)
     long_numbers: set[str] = field(default_factory=set)
 
     def format_location(self, block: bytes = b"", offset: int = 0) -> str:

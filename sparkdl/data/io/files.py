@@ -34,6 +34,7 @@ from sparkdl.data.io.decoding import decode_document
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
+from sparkdl.data.io.scored_inputs import LenientColumns, require_features_in_files
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, merge_metadata
@@ -148,6 +149,8 @@ class FileDataset:
     _read: Callable[[DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
     # The columns to which `read_files` gives another type on Spark.
     spark_types: Mapping[str, pa.DataType] = dataclasses.field(default_factory=dict)
+    _columns: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)  # the names in each file
+    _lenient: LenientColumns = LenientColumns()  # of the model that scores the files
 
     def require_columns(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
         """Raise DataError, naming `path`, unless the files have all of the named columns."""
@@ -165,10 +168,13 @@ class FileDataset:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
-        for file in self._files:
-            with _convert_io_errors_to_data_error(file.name):
-                for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
-                    yield cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
+        batches = chain.from_iterable(self._lenient.check(self._read_file(f), f.name) for f in self._files)
+        return self._lenient.check(batches, "the files") if len(self._files) > 1 else batches
+
+    def _read_file(self, file: DataFile) -> Iterator[pa.RecordBatch]:
+        with _convert_io_errors_to_data_error(file.name):
+            for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
+                yield cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
 
 
 def read_path(
@@ -229,8 +235,9 @@ def open_file_dataset(
         ConfigError: If the format or a reader option is invalid or needs Spark.
     """
     source = path if isinstance(path, reader_options.DataFiles) else reader_options.DataFiles(path)
+    scored_by = info if info is not None and spec in (None, info.scoring_spec, info.evaluation_spec) else None
     if table := _find_table(source):
-        return _open_table_dataset(table, columns)
+        return replace(_open_table_dataset(table, columns), _lenient=LenientColumns.of(scored_by))
     sheet, options = reader_options.split_sheet_option(source.options)
     files = [replace(file, sheet=sheet) for file in list_data_files(os.fspath(source), source.format)]
     requested = list_telling_columns(spec, info, [*expected_columns, *(columns or ())])
@@ -277,7 +284,9 @@ def open_file_dataset(
     if _copies is not None and _copies.replaces_input and file_format not in reader_options.TEXT_FORMATS:
         _copies.require_column_types(file_format)
         dataset = _add_stored_columns(dataset)
-    return _resolve_file_columns(dataset, os.fspath(source), spec, info)
+    if scored_by is not None:
+        require_features_in_files(dataset._columns, scored_by, omits_nulls=file_format == "json")
+    return _resolve_file_columns(replace(dataset, _lenient=LenientColumns.of(scored_by)), os.fspath(source), spec, info)
 
 
 def _add_stored_columns(dataset: FileDataset) -> FileDataset:
@@ -575,7 +584,7 @@ def _open_text_files(
     types |= partitions
     schema = select_fields(pa.schema(types), reader.columns)
     spark_types = {field.name: field.type for field in table.schema if field.type == pa.int32()}
-    return FileDataset(schema, list(types), table.choices, files, read_file_batches, spark_types)
+    return FileDataset(schema, list(types), table.choices, files, read_file_batches, spark_types, table.columns)
 
 
 def _open_columnar_files(
@@ -604,7 +613,8 @@ def _open_columnar_files(
     fields = _merge_fields(distinct, [name for name in wanted if name not in known], columns is not None)
     fields |= {name: pa.field(name, kind) for name, kind in known.items()}
     schema = pa.schema([fields[name] for name in wanted if name in fields])
-    return FileDataset(schema, names, reader_options.SavedReaderSettings(), files, read_file_batches)
+    headers = {path: tuple(each.names) for path, each in schemas.items()}
+    return FileDataset(schema, names, reader_options.SavedReaderSettings(), files, read_file_batches, {}, headers)
 
 
 def _open_arrow_reader(stream: Any) -> Any:

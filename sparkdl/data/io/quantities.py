@@ -34,6 +34,10 @@ _AMOUNT = (
     rf"^(?P<sign>[-({_MINUS}]?)(?P<prefix>{_CURRENCY})?[{_SPACES}]?(?P<number>{_NUMBER})[{_SPACES}]?"
     rf"(?P<suffix>{_CURRENCY}|[%°µA-Za-z][A-Za-zčł²³/ ]{{0,11}}\.?)?\)?$"
 )
+# Spellings that mean another unit in another letter case: milli and mega, bits and bytes, and the two calories.
+_MILLI = "m(?:A|Hz|J|N|Pa|V|Wh?|eV)"
+_CASED_UNIT = rf"(?:[\d#] ?(?:{_MILLI}|M[gms]?|[KMGT]b|[kKMGT]?B(?:ps?|/s)|Cal)|^{_MILLI})\b"
+_CASED = "\x01"  # follows such a spelling in a case-folded string
 # Any text around a first number. A space continues the number only before a group of three digits.
 _AFFIXES = (
     rf"(?s)^(?P<sign>[-({_MINUS}]?)(?P<before>\D*?)"
@@ -113,11 +117,23 @@ def _split_amounts(texts: pa.Array) -> tuple[pa.Array, pa.Array]:
     return join(pc.replace_substring_regex(sign, ".", "-"), number, ""), join(prefix, singular, "")
 
 
+def fold_case(texts: pa.Array) -> pa.Array:
+    """Return keys that are equal for strings that differ only in letter case, except in units such as "mW" and "MW"."""
+    return pc.utf8_lower(pc.utf8_upper(pc.replace_substring_regex(texts, _CASED_UNIT, r"\0" + _CASED)))
+
+
+def _fold_units(units: pa.Array) -> pa.Array:
+    """Return keys that are equal for the spellings of one unit, such as "kg", "Kg" and "KGS"."""
+    coded = units.cast(pa.string()).dictionary_encode()
+    keys = fold_case(pc.binary_join_element_wise("#", coded.dictionary, ""))
+    return pc.replace_substring_regex(keys, rf"^(#..+)s({_CASED}?)$", r"\1\2").take(coded.indices)
+
+
 def remove_unit(texts: pa.Array, unit: str) -> pa.Array:
-    """Rewrite the trimmed strings that are amounts in `unit` as their numbers, and leave the others as they are."""
-    numbers, units = _split_amounts(texts)
-    known = pa.array([unit, unit.removesuffix("s")] if len(unit) > 2 else [unit])
-    return pc.if_else(pc.is_in(units, known), numbers, texts)
+    """Rewrite the trimmed strings that are amounts in `unit`, in any letter case, as their numbers. Keep the others."""
+    is_code = unit.isalpha() and is_currency(unit)  # which is recognized before a number only in its usual spelling
+    numbers, units = _split_amounts(pc.replace_substring_regex(texts, f"(?i){unit}", unit) if is_code else texts)
+    return pc.if_else(pc.is_in(_fold_units(units), _fold_units(pa.array([unit]))), numbers, texts)
 
 
 def split_affixes(texts: pa.Array, number_format: str) -> tuple[pa.Array, pa.Array]:
@@ -153,11 +169,19 @@ def is_currency(unit: str) -> bool:
 
 
 def find_amount_unit(texts: pa.Array) -> tuple[str, int]:
-    """Return the most frequent unit of these trimmed strings with its count, or ("", 0)."""
+    """Return the usual spelling of the most frequent unit of these trimmed strings with its count, or ("", 0)."""
     units = _split_amounts(texts)[1].drop_null()
-    counted = pc.value_counts(units.filter(pc.not_equal(units, ""))).to_pylist()
-    count, unit = max(((each["counts"], each["values"]) for each in counted), default=(0, ""))
-    return unit, count
+    units = units.filter(pc.not_equal(units, ""))
+    keys = _fold_units(units)
+    key, count = _find_most_frequent(keys)
+    return _find_most_frequent(units.filter(pc.equal(keys, key)))[0], count
+
+
+def _find_most_frequent(texts: pa.Array) -> tuple[str, int]:
+    count, text = max(
+        ((each["counts"], each["values"]) for each in pc.value_counts(texts).to_pylist()), default=(0, "")
+    )
+    return text, count
 
 
 def find_unit(texts: pa.Array) -> str:

@@ -175,6 +175,7 @@ class CsvJsonReader:
             if self.format == "csv" and self._skips_summaries and split.at_end and not has_sentences:
                 batches = split_off_totals(batches, totals, split.at_start)
             self._find_candidate_column_types(observe(batches), result, split.cells)
+            result.state.keys = list(result.profiles)
             if totals and not (result.state.multiline and not complete):  # else the file is scanned again
                 result.layout = replace(result.layout, totals=totals)
                 result.state.warnings.add(f"has {len(totals)} totals row(s) and footnote(s), which were skipped.")
@@ -242,7 +243,10 @@ class CsvJsonReader:
         originals = [name for name, column in types.items() if self._needs_original(name, column, profiles[name])]
         types |= {ORIGINAL + name: ColumnType(pa.string()) for name in originals}
         saved = SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
-        return TextFileDataset(self, layouts, types, saved)
+        columns = {path: layout.names for path, layout in layouts.items()}
+        for state in (result.state for result in finished if not result.layout.names):
+            columns[state.path] = tuple(sorted({*columns[state.path], *state.keys}))
+        return TextFileDataset(self, layouts, types, saved, columns)
 
     def parse(
         self, blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState, at_start: bool
@@ -461,6 +465,7 @@ class TextFileDataset:
     layouts: Mapping[str, TextFileLayout]
     types: Mapping[str, ColumnType]
     choices: SavedReaderSettings
+    columns: Mapping[str, tuple[str, ...]]  # the names in each file
 
     @property
     def schema(self) -> pa.Schema:

@@ -157,7 +157,9 @@ def features_to_array(
     problems, field = InvalidRowCollector(batch.num_rows, start=start), packing.features
     if field.kind == "table":
         table = expand_vectors(batch, packing.spec, problems)
-        x, _ = columns_to_structured_array(field.table, table, packing.spec.missing, problems)
+        x, _ = columns_to_structured_array(
+            field.table, table, packing.spec.missing, problems, is_scored=True, spellings=field.spellings
+        )
         payloads = serialize_variable_length_columns(field.table, batch, packing.spec.missing, problems, x)
         x = attach_variable_length_bytes(x, payloads)
     else:
@@ -308,7 +310,9 @@ class _ShardFormatConverter:
 
     def _read_table(self, table: pa.RecordBatch, labels: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
         columns = self.features.table
-        records, self._categories = columns_to_structured_array(columns, table, self.spec.missing, problems)
+        records, self._categories = columns_to_structured_array(
+            columns, table, self.spec.missing, problems, spellings=self.features.spellings
+        )
         raw = f"V{records.itemsize}"
         by_column = {}
         for i, values in serialize_columns(columns, table, self.spec.missing, problems, records, labels).items():

@@ -49,6 +49,7 @@ from sparkdl.data.io.options import (
     select_options_saved_with_model,
     split_sheet_option,
 )
+from sparkdl.data.io.scored_inputs import LenientColumns, require_features_in_files
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.text_table import (
     CsvJsonReader,
@@ -67,7 +68,12 @@ from sparkdl.data.spark.hadoop_fs import anchor_local_path
 from sparkdl.data.spark.image_files import read_folder, resolve_path_columns
 from sparkdl.data.spark.location import escape_glob, find_catalog_table, is_in_catalog_namespace, locate
 from sparkdl.data.spark.native_csv import read_with_spark_parser
-from sparkdl.data.spark.parquet_types import check_integer_units, is_rejected_type_error, require_stored_values
+from sparkdl.data.spark.parquet_types import (
+    check_integer_units,
+    is_rejected_type_error,
+    list_file_headers,
+    require_stored_values,
+)
 from sparkdl.data.spark.schema_merge import is_merge_error, read_merged
 from sparkdl.data.spark.tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spec import DataSpec
@@ -139,6 +145,7 @@ def read_files(
     replaces_input = _copies is not None and _copies.replaces_input
     # A CSV file that is scored in place is written with the settings that were detected.
     is_scored = spec is None and info is not None and not (replaces_input and _copies and _copies.format == "csv")
+    scored_by = info if spec is None and isinstance(path, str | os.PathLike) else None
     label = None if spec is None else spec.label_name
     request: dict[str, Any] = {
         "spec": spec,
@@ -189,6 +196,8 @@ def read_files(
             rows = _read_self_describing_format(spark, paths, reader, options, format)
             if file_format == "parquet":
                 _check_integer_units(rows, spec, info)
+                if scored_by is not None:
+                    require_features_in_files(list_file_headers(rows, scored_by.spec.features), scored_by)
             if _copies is not None and replaces_input:
                 _copies.require_column_types(file_format)
                 if file_format == "parquet":
@@ -210,7 +219,7 @@ def read_files(
             choices = SavedReaderSettings(select_options_saved_with_model(reader.all_options), {"format": file_format})
         else:
             report_skipped_backups(name, [_to_display_path(uri) for uri in backups], len(uris))
-            rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups)
+            rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups, scored_by)
             if "writer" in choices.detected and has_byte_order_mark(_to_display_path(min(uris))):
                 choices.detected["writer"]["byteOrderMark"] = True
     except SPARK_ERRORS as error:
@@ -385,7 +394,12 @@ def _find_backup_files(uris: Sequence[str], requested_paths: Sequence[str]) -> l
 
 
 def _parse_csv_or_json_lines(
-    source: DataFrame, reader: CsvJsonReader, display_path: str, file_uris: Sequence[str], backup_uris: Sequence[str]
+    source: DataFrame,
+    reader: CsvJsonReader,
+    display_path: str,
+    file_uris: Sequence[str],
+    backup_uris: Sequence[str],
+    scored_by: DataInfo | None,
 ) -> tuple[DataFrame, SavedReaderSettings]:
     use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
@@ -411,6 +425,8 @@ def _parse_csv_or_json_lines(
 
     with watch_jobs(source.sparkSession, "scan the files"):
         table = reader.infer_schema(scan_column_formats, display_path)
+    if scored_by is not None:
+        require_features_in_files(table.columns, scored_by, omits_nulls=reader.format == "json")
     keys = [key for key in source.columns if key != LINE]
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
@@ -419,7 +435,8 @@ def _parse_csv_or_json_lines(
     if reader.columns is not None and types.keys() >= set(reader.columns):  # else later errors list all columns
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
-    task = name_reader(partial(_parse_file_splits, table, to_arrow_schema(schema), partitions))
+    lenient = LenientColumns.of(scored_by)
+    task = name_reader(partial(_parse_file_splits, table, to_arrow_schema(schema), partitions, lenient))
     return _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema), table.choices
 
 
@@ -503,10 +520,14 @@ def _parse_file_splits(
     dataset: TextFileDataset,
     schema: pa.Schema,
     partition_values: Mapping[str, Mapping[str, str | None]],
+    lenient: LenientColumns,
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     for _, split in _group_lines_by_file_split(batches):
-        for batch in dataset.read(split, schema.names):
+        rows = lenient.check(
+            dataset.read(split, schema.names), split.path, is_part=not (split.at_start and split.at_end)
+        )
+        for batch in rows:
             yield cast_batch_to_schema(batch, schema, partition_values[split.path], split.path)
 
 

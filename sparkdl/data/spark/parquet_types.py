@@ -31,13 +31,14 @@ from sparkdl.data.io.copies import build_loss_error
 from sparkdl.data.io.periods import get_period
 from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, select_own_metadata
 from sparkdl.data.io.warnings import get_reader_logger
-from sparkdl.data.names import select_fields
+from sparkdl.data.names import select_fields, select_sources
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import EPOCH, quote_column, quote_name
 from sparkdl.data.spark.location import escape_glob
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.spark.jobs import is_connect_session
+from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.hadoop_files import HadoopFiles
 
 log = get_reader_logger(__name__)
@@ -115,6 +116,25 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
                 f"Spark reads column {name!r} as integers, so they must have one unit; got {unit!r} in {shown} and "
                 f"{expected!r} in {source}. Rewrite the file with that unit, or read it without Spark."
             )
+
+
+def list_file_headers(rows: DataFrame, names: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    """Return the column names of each Parquet file by its path, or {} if no file can lack one of `names`.
+
+    Footers are read one by one, so a job first looks for a file in which such a column has no value.
+    """
+    present = select_sources(rows.columns, names)
+    if len(rows.inputFiles()) < 2 or not present:
+        return {}
+    counts = [F.sign(F.count(quote_column(name))) for name in present]
+    with watch_jobs(rows.sparkSession, "check the files"):
+        files = rows.groupBy(F.input_file_name().alias("uri")).agg(F.array(*counts).alias("filled")).collect()
+    if all(all(filled) for _, filled in files):
+        return {}
+    paths = sorted(escape_glob(unquote(uri)) for uri, _ in files)
+    footers = _read_footers(rows.sparkSession, paths)
+    schemas = ((path, pq.read_schema(pa.BufferReader(MAGIC + footer))) for path, footer in footers if footer)
+    return {str(redact(_unescape_glob(path))): tuple(schema.names) for path, schema in schemas}
 
 
 def require_stored_values(rows: DataFrame) -> None:

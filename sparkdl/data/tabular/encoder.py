@@ -29,8 +29,8 @@ from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.target_statistics import TargetStatistics
-from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.data.tabular.vocabulary import MAX_CASELESS, Vocabulary
+from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.errors import ConfigError
 
 

@@ -6,7 +6,7 @@ time. No fitted vocabulary or scaling is needed, so statistics can be collected 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -24,7 +24,7 @@ from sparkdl.data.tabular.companions import find_origin, read_companion
 from sparkdl.data.tabular.kinds.base import EncodedCategories, TableColumn
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
-from sparkdl.data.tabular.vocabulary import hash_categories
+from sparkdl.data.tabular.vocabulary import Vocabulary, hash_categories
 
 log = get_reader_logger(__name__)
 
@@ -32,11 +32,19 @@ MAX_ODD_VALUES = 100  # that are read as missing even if they fill a batch, as i
 
 
 def columns_to_structured_array(
-    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], invalid_rows: InvalidRowCollector
+    columns: Sequence[TableColumn],
+    batch: pa.RecordBatch,
+    missing: Sequence[str],
+    invalid_rows: InvalidRowCollector,
+    *,
+    is_scored: bool = False,
+    spellings: Mapping[str, Vocabulary] | None = None,
 ) -> tuple[Array, dict[str, EncodedCategories]]:
     """Convert a batch's tabular features to a NumPy structured array with one record per row.
 
     Return that array and the dictionary-encoded categorical columns by name. Invalid rows are added to `invalid_rows`.
+    With `is_scored`, no record depends on the other rows, and `LenientColumns` must check the input as a whole.
+    In a column with `spellings`, a category in another letter case gets the hash of the known one.
     """
     x = np.zeros(batch.num_rows, build_record_dtype(columns))
     categories: dict[str, EncodedCategories] = {}
@@ -58,12 +66,14 @@ def columns_to_structured_array(
             values = pa.nulls(len(values)) if origin.source == "nothing" else values
             stored = read_companion(column, origin, values, x[f"f{at}"], missing)
         elif is_lenient(column, values.type):
-            stored = read_leniently(column, values, missing, invalid_rows)
+            stored = read_leniently(column, values, missing, None if is_scored else invalid_rows)
         else:
             stored = column.kind.read(column, values, missing, invalid_rows)
         if isinstance(stored, EncodedCategories):
             categories[column.name] = stored
-            stored = np.append(hash_categories(stored.values), np.uint64(0)).take(stored.which)
+            known = (spellings or {}).get(column.name) if column.source == "text" else None
+            codes = hash_categories(stored.values) if known is None else known.hash_known_spellings(stored.values)
+            stored = np.append(codes, np.uint64(0)).take(stored.which)
         x[f"f{i}"] = stored
     return x, categories
 
@@ -76,15 +86,15 @@ def is_lenient(column: TableColumn, dtype: pa.DataType) -> bool:
 
 
 def read_leniently(
-    column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector
+    column: TableColumn, values: pa.Array, missing: Sequence[str], invalid_rows: InvalidRowCollector | None
 ) -> Any:
     """Parse a column, and read unparsable values as missing with a warning.
 
-    If most values are unparsable, their rows are added to `invalid_rows` instead.
+    If most values are unparsable, their rows are added to `invalid_rows` instead, unless that is None.
     """
     problems = InvalidRowCollector(len(values))
     stored = column.kind.read(column, values, missing, problems)
-    if problems.bad.sum() > max(MAX_ODD_VALUES, len(values) / 2):
+    if invalid_rows is not None and problems.bad.sum() > max(MAX_ODD_VALUES, len(values) / 2):
         return column.kind.read(column, values, missing, invalid_rows)
     if problems.bad.any():
         example = str(values[int(problems.bad.argmax())])[:40]

@@ -20,12 +20,14 @@ from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.jit import KernelError
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array
+from sparkdl.data.io.quantities import fold_case
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.data.tabular._decimals import find_scale
 from sparkdl.errors import InvalidTypeError
 
 MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value and the first known value
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
+MAX_CASELESS = 100_000  # a larger vocabulary holds ids, which must match exactly
 LONG_BYTES = 256  # mean size of the values of a batch from which they count as long
 WORD = 8  # bytes hashed per step; fixed, so that a hash does not depend on the rest of the batch
 FEW_TEXTS = 64  # below this many, Python integers hash long texts faster than NumPy calls
@@ -214,6 +216,24 @@ class Vocabulary:
             position = np.searchsorted(known[:-1], others)
             index[missed] = np.where(known.take(position) == others, indices.take(position), UNSEEN)
         return index.reshape(codes.shape)
+
+    def hash_known_spellings(self, values: pa.Array) -> Array:
+        """Hash strings. An unseen one gets the hash of the only known value that differs from it in letter case."""
+        codes = hash_categories(values)
+        if len(unseen := np.flatnonzero(self.encode(codes) == UNSEEN)):
+            keys, known_codes = self._caseless
+            index = keys.encode(hash_categories(fold_case(values.take(unseen))))
+            codes[unseen[index >= FIRST]] = known_codes[index[index >= FIRST] - FIRST]
+        return codes
+
+    @cached_property
+    def _caseless(self) -> tuple[Vocabulary, Array]:
+        """The case-folded values that no other value shares, and the hashes of their known spellings."""
+        values = normalize_string_array(self.values)
+        keys = fold_case(values)
+        which = keys.dictionary_encode().indices.to_numpy()
+        is_alone = pa.array(np.bincount(which)[which] == 1)
+        return Vocabulary(keys.filter(is_alone)), hash_categories(values.filter(is_alone))
 
     def to_json(self) -> dict[str, Any]:
         """Return the category values and their type as a JSON-serializable dict."""

@@ -196,9 +196,12 @@ def test_a_mostly_unreadable_column_is_refused():
 
 def test_odd_values_are_missing_however_the_rows_are_divided(tmp_path):
     model = fit([f"{n} kg" for n in N])
-    for name, values in {"a": ["5 kg"] * 200, "b": ["unknown"] * 25}.items():
+    for name, values in {"a": ["5 kg"] * 200, "b": ["unknown"] * 10}.items():
         pd.DataFrame({"x": values}).to_parquet(tmp_path / f"{name}.parquet")
-    np.testing.assert_allclose(model.predict(tmp_path), model.predict({"x": ["5 kg"] * 200 + [None] * 25}), 1e-5)
+    np.testing.assert_allclose(model.predict(tmp_path), model.predict({"x": ["5 kg"] * 200 + [None] * 10}), 1e-5)
+    pd.DataFrame({"x": ["unknown"] * 25}).to_parquet(tmp_path / "c.parquet")
+    with pytest.raises(DataError, match=r"c\.parquet is unreadable in 25 of 25"):
+        model.predict(tmp_path)
 
 
 def test_a_label_keeps_its_unit(tmp_path):
