@@ -225,8 +225,8 @@ class TrainedModel:
             x: Input rows in any form that `predict` accepts.
             baseline: Feature values of the row to compare with. Omitted features take a typical training value, such
                 as the median or the most frequent category.
-            target: The entry of `classes` or `targets` to explain. Defaults to the second of two classes, and otherwise
-                to each row's most probable label. Required for regression with several outputs.
+            target: The entry of `classes` or `targets` to explain. Defaults to the positive class of two classes or
+                of a threshold, and otherwise to each row's most probable label. Required for several numeric outputs.
             permutations: Number of feature orders to average. Each costs one prediction per feature and row.
 
         Returns:
@@ -337,7 +337,7 @@ class TrainedModel:
         A class or a tag is predicted if its probability reaches the threshold, and an anomaly if its score exceeds it.
         The probabilities do not change. They need not be calibrated, because precision, recall and costs are measured
         on the given rows, with their sample weights. All tags share one threshold, chosen by their micro average.
-        Fine-tuning the model removes its threshold.
+        Fine-tuning on the same label keeps the threshold.
 
         Args:
             source: The threshold, or labelled rows to choose it on, as for `evaluate`. The model should not have
@@ -346,8 +346,8 @@ class TrainedModel:
             recall: Minimum recall. The highest threshold that reaches it is chosen.
             costs: The costs of a false positive and of a false negative. The threshold minimizes the total cost.
             positive: The class that the threshold applies to. Below it, the most probable other class is predicted.
-                It is required, unless the second of two classes is a number, a Boolean, a word such as "yes", or a
-                name with under 40 % of the rows.
+                It is required, unless the model's threshold names it, or the second of two classes is evidently
+                positive: a number, a Boolean, a word such as "yes" or "spam", or a name with under 40 % of the rows.
 
         Returns:
             A new model, which applies the threshold wherever it predicts or evaluates labels, and keeps it when saved.

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
-from sparkdl._base.inputs import Inputs
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.config.choices import MODULE_FACTORY_RULE
 from sparkdl.data import DataInfo
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
@@ -78,6 +78,8 @@ def _drop_imported_activation(net: Any) -> Any:
 def build_network(net: Any, info: DataInfo, outputs: int) -> Layer:
     """Build the network. For tabular data, prepend a layer that embeds the columns unless the network has one."""
     shape = info.shape
+    bins = {part.name: part.bins for part in getattr(shape, "parts", ()) if part.bins}
+    net = _add_bins(net, bins) if bins and isinstance(net, Layer) else net
     built = net if isinstance(net, Layer) else net(shape, outputs)
     reject_keras_model(built)
     if is_torch_module(built):
@@ -99,6 +101,20 @@ def build_network(net: Any, info: DataInfo, outputs: int) -> Layer:
     embedding = inputs.adapt_network(TableEmbedding(shape.parts), info)
     rest = net if isinstance(net, Layer) else net(embedding.out_shape(shape), outputs)
     return Sequential((embedding, *(rest.layers if isinstance(rest, Sequential) else (rest,))))
+
+
+def _add_bins(value: Any, bins: Mapping[str, int]) -> Any:
+    """Return a network or a part of it, with the `bins` that fine-tuning has added to the inputs that it declares."""
+    if isinstance(value, Input):
+        return replace(value, bins=bins[value.name]) if 0 < value.bins < bins.get(value.name, 0) else value
+    if type(value) in (tuple, list):
+        items = [_add_bins(item, bins) for item in value]
+        return value if all(new is old for new, old in zip(items, value, strict=True)) else type(value)(items)
+    if not is_dataclass(value) or isinstance(value, type):
+        return value
+    parts = {each.name: _add_bins(getattr(value, each.name), bins) for each in fields(value) if each.init}
+    changes = {name: part for name, part in parts.items() if part is not getattr(value, name)}
+    return replace(value, **changes) if changes else value
 
 
 def drop_input_layer(net: Sequential, info: DataInfo) -> Sequence[Layer]:

@@ -16,7 +16,7 @@ from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.mixed import list_output_widths
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.errors import InvalidValueError, ModelFormatError
+from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.nn.layers.tabular import NUMBERS
 from sparkdl.nn.transforms.torch_files import TORCH_SUFFIXES, read_state_dict
@@ -92,6 +92,11 @@ class VocabularyGrowth(NamedTuple):
         A new bin starts with the weights 0, so the network computes what it did when it clipped the column.
         """
         if self._holds_bins(name):
+            if len(old) != len(self.bins):
+                raise ConfigError(
+                    f"To extend the range of a column, one layer must embed all {len(self.bins)} binned columns; got "
+                    f"{len(old)} in {name}. Clip the new values to the model's range, or train from scratch."
+                )
             new[:, :-1] = 0
             new[:, -1] = old[:, -1]  # of missing values
             for j, edges in enumerate(self.bins):

@@ -212,7 +212,7 @@ def test_a_candidate_with_a_new_class_is_compared_with_production(known):
         assert (verdict.score.challenger > 1, bool(verdict.reasons)) == (is_worse, is_worse)
 
 
-def test_the_rarer_of_two_names_is_a_labels_positive_class():
+def test_a_name_such_as_fraud_is_a_labels_positive_class():
     rows = ROWS.assign(state=np.where(ROWS.seconds > ROWS.seconds.quantile(0.8), "fraud", "normal"))
     model = fit_quickly(rows.sort_values("state"), label=["seconds", "state"], epochs=10)
     assert model.targets == ("seconds", "state_fraud")
@@ -220,16 +220,59 @@ def test_the_rarer_of_two_names_is_a_labels_positive_class():
     assert model.evaluate(rows, metrics=["recall"])["recall/state"] == pytest.approx(is_found.mean())
 
 
-@pytest.mark.parametrize(("closed", "classes"), [(1999, ("open", "closed")), (2000, ("closed", "open"))])
-def test_the_positive_class_follows_from_all_rows(closed, classes):
-    rows = pd.DataFrame({"x": np.arange(5000) % 7, "v": np.arange(5000) % 3 / 2})
-    rows["state"] = np.where(np.arange(5000) < closed, "closed", "open")
-    model = sparkdl.fit(rows, "mlp", label=["v", "state"], epochs=1, workers=1)
-    assert model.data.spec.label_classes["state"] == classes
+@pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
+@pytest.mark.parametrize("classes", [("closed", "open"), ("stayed", "churned"), ("none", "mild")], ids=str)
+def test_the_order_of_two_classes_ignores_their_counts(classes, share):
+    rows = ROWS[:100].assign(state=np.where(np.arange(100) < 100 * share, *classes))
+    assert fit_quickly(rows, features=["a"], label=["b", "state"]).data.spec.label_classes["state"] == classes
 
 
-def test_missing_labels_do_not_count_as_the_class_none():
-    rows = pd.DataFrame({"x": np.arange(600) % 7, "v": np.arange(600) % 3 / 2})
-    rows["damage"] = ["mild"] * 90 + ["none"] * 10 + [None] * 500
-    model = sparkdl.fit(rows, "mlp", label=["v", "damage"], epochs=1, workers=1)
-    assert model.data.spec.label_classes["damage"] == ("mild", "none")
+STEPS = np.arange(120) % 3
+PRICES = np.arange(120) * 17.25
+LABEL_FORMS = {
+    "category": pd.Categorical(np.arange(120) % 24 * 10),
+    "few integers": STEPS * 10,
+    "minus one": STEPS - 1,
+    "digits": STEPS.astype(str),
+    "spellings": np.resize(["Yes", "Yes", "yes.", " no", "no", "maybe"], 120),
+    "codes": np.resize(["NA", "EU", "Co", "CO"], 120),
+    "many integers": np.arange(120) * 7,
+    "prices": [f"${value:,.2f}" for value in PRICES],
+    "weights": [f"{value} kg" for value in PRICES],
+    "decimal commas": [str(value).replace(".", ",") for value in PRICES],
+}
+
+
+@pytest.mark.parametrize("form", LABEL_FORMS)
+def test_a_label_is_read_alike_alone_and_beside_another(form, tmp_path):
+    rows = ROWS[:120].assign(y=LABEL_FORMS[form])
+    if form != "category":
+        rows.to_csv(tmp_path / "rows.csv", index=False)
+    for data in (rows, *tmp_path.glob("*.csv")):
+        alone = fit_quickly(data, features=["a"], label="y")
+        fit_quickly(data, features=["a"], label=["y", "clicked"]).save(tmp_path / "model", overwrite=True)
+        beside = sparkdl.load(tmp_path / "model")
+        assert beside.data.spec.label_classes.get("y", ()) == alone.classes
+        found = beside.evaluate(data)
+        if alone.classes:
+            index = alone.data.labels.encode(np.asarray(rows.y, alone.data.labels.type))
+            assert found["log_loss/y"] == pytest.approx(-np.log(beside.predict(data)[range(120), index]).mean(), 1e-4)
+        else:
+            y = rows.y if form == "many integers" else PRICES
+            assert found["mae/y"] == pytest.approx(abs(beside.predict(data)[:, 0] - y).mean(), 1e-4)
+
+
+@pytest.mark.parametrize(("mark", "spec"), [(-1, {"unlabelled": -1}), ("?", None), ("N/A", None)])
+def test_a_marker_of_a_missing_class_is_masked(mark, spec):
+    y = np.array([type(mark)(0), type(mark)(1), mark])[STEPS]
+    rows = ROWS[:120].assign(y=y)
+    model = fit_quickly(rows, SMALL, spec, features=["a"], label=["clicked", "y"])
+    assert len(model.data.spec.label_classes["y"]) == 2
+    assert model.evaluate(rows)["log_loss/y"] == pytest.approx(model.evaluate(rows[STEPS < 2])["log_loss/y"])
+
+
+def test_fine_tuning_keeps_the_tasks_and_the_order_of_the_classes():
+    spec = {"label_classes": {"plan": ["team", "pro", "basic"]}}
+    first = fit_quickly(ROWS, SMALL, spec, features=FEATURES, label=LABELS)
+    rows = ROWS.assign(seconds=3000 + (ROWS.b > 0), plan="pro")
+    assert fit_quickly(rows, SMALL, sparkdl.DataSpec(FEATURES, LABELS), weights=first).targets == first.targets
