@@ -201,9 +201,10 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     spec = _add_period_frequencies(spec, schema)
     kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
-    if spec.image == "encoded" and not (len(kinds) == 1 and holds_image_files(kind)):
+    is_image = len(kinds) == 1 and (holds_image_files(kind) or is_spark_image_type(kind))  # which are decoded alike
+    if spec.image == "encoded" and not is_image:
         raise build_type_error(spec.features[0], schema, "encoded images must be one column of bytes or paths")
-    if spec.image == "spark" and not (len(kinds) == 1 and is_spark_image_type(kind)):
+    if spec.image == "spark" and not (is_image and (is_spark_image_type(kind) or not _has_targets(spec))):
         raise build_type_error(
             spec.features[0], schema, 'image="spark" needs one struct column from the image data source'
         )
