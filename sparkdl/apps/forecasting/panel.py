@@ -26,6 +26,10 @@ from sparkdl.apps.forecasting.frequency import (
     write_times,
 )
 from sparkdl.apps.forecasting.spec import TimeSeries
+from sparkdl.data import Category
+from sparkdl.data.io.normalize import normalize_string_array
+from sparkdl.data.tabular.event_fields import Field
+from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
@@ -56,6 +60,11 @@ def read_numbers(rows: pa.Table, name: str, keys: Sequence[str]) -> Array:
             f"{values[infinite[0]]}. Replace it with a null."
         )
     return values
+
+
+def read_amounts(categories: pa.ChunkedArray, number_format: Any) -> Array:
+    """Return the number in each category, such as 12 in "12 kg", or NaN."""
+    return Field("x", Category(amounts=number_format), is_ambiguous=True).read_numbers(categories.combine_chunks())
 
 
 class Panel:
@@ -259,9 +268,16 @@ class Panel:
                 keys = pc.utf8_ltrim(self.rows[name].cast(pa.string()), " ")
                 index = pc.index_in(keys, known).fill_null(-1).to_numpy()
                 is_null = self.rows[name].is_null().to_numpy()
+                if len(known) and (is_unseen := (index < 0) & ~is_null).any():
+                    vocabulary = Vocabulary(known)
+                    unseen = normalize_string_array(keys.filter(is_unseen).combine_chunks())
+                    index = index.copy()
+                    index[is_unseen] = vocabulary.encode(vocabulary.hash_known_spellings(unseen)) - FIRST
                 parts.append(np.where(is_null[:, None], np.nan, index[:, None] == np.arange(len(known))))
-            else:
-                scores = (read_numbers(self.rows, name, self.spec.keys) - encoding["mean"]) / encoding["std"]
+            if "mean" in encoding:
+                amounts = encoding.get("amounts")
+                x = read_amounts(self.rows[name], amounts) if amounts else read_numbers(self.rows, name, self.spec.keys)
+                scores = (x - encoding["mean"]) / encoding["std"]
                 parts.append(scores.clip(-MAX_STANDARD_DEVIATIONS, MAX_STANDARD_DEVIATIONS)[:, None])
         return np.concatenate(parts, axis=1, dtype=np.float32)
 

@@ -13,7 +13,8 @@ import pyarrow as pa
 from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting import frequency as grids
 from sparkdl.apps.forecasting.frequency import Frequency
-from sparkdl.apps.forecasting.panel import Panel, read_numbers, take
+from sparkdl.apps.forecasting.inputs import Kinds
+from sparkdl.apps.forecasting.panel import Panel, read_amounts, read_numbers, take
 from sparkdl.apps.forecasting.spec import SERIES, VALUE, TimeSeries
 from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import ConfigError, DataError
@@ -49,11 +50,12 @@ def choose_time_format(data: Frame, spec: TimeSeries) -> str:
     return detect_time_format(data, spec.time)
 
 
-def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]:
+def fit_state(data: Frame, spec: TimeSeries, time_format: str, kinds: Kinds) -> dict[str, Any]:
     """Learn the state of a new model from reshaped rows. Raise DataError if the series are not regular."""
     schema = get_schema(data)
     categories = [name for name in (*spec.static, *spec.future) if is_text(schema.field(name).type)]
-    numbers = [name for name in (*spec.static, *spec.future) if name not in categories]
+    amounts = {name: kind["amounts"] for name, kind in kinds.items() if "amounts" in kind}
+    numbers = {name: "" for name in (*spec.static, *spec.future) if name not in categories} | amounts
     parts = summarize(data, spec, partial(_summarize_chunk, spec, time_format, numbers, None))
     values = sum(part["values"] for part in parts)
     if not values:
@@ -78,7 +80,8 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     for name in categories:
         limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
         counts = count_values(_list_series(data, spec, name) if name in spec.static else data, name, limit).to_pylist()
-        encodings[name] = {"values": [each["value"] for each in counts if each["count"] >= spec.min_category_count]}
+        kept = [each["value"] for each in counts if each["count"] >= spec.min_category_count]
+        encodings[name] = {"values": kept} | ({"amounts": amounts[name], **encodings[name]} if name in amounts else {})
     negatives = sum(part["negatives"] for part in parts)
     return {
         "frequency": {key: value for key, value in asdict(frequency).items() if value or key != "is_business"},
@@ -86,6 +89,7 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
         "season": season,
         "window": _choose_window(spec, frequency, season),
         "encodings": encodings,
+        **({"kinds": kinds} if kinds else {}),
         "is_nonnegative": not negatives,
         "is_rarely_negative": negatives <= MAX_NEGATIVE_SHARE * values,
         "is_robust": True,
@@ -109,7 +113,7 @@ def _find_lost_zone(parts: list[dict[str, Any]]) -> str | None:
 
 
 def _summarize_chunk(
-    spec: TimeSeries, time_format: str, numbers: list[str], zone: str | None, rows: pa.Table, starts: Array
+    spec: TimeSeries, time_format: str, numbers: dict[str, str], zone: str | None, rows: pa.Table, starts: Array
 ) -> dict[str, Any]:
     times = grids.read_times(rows, spec, time_format)
     order = np.lexsort((times.values, np.repeat(np.arange(len(starts) - 1), np.diff(starts))))
@@ -119,8 +123,8 @@ def _summarize_chunk(
     times_of_day = np.unique(local % grids.DAY)[:3]
     values = read_numbers(rows, spec.targets[0], spec.keys)
     moments = {}
-    for name in numbers:
-        column = read_numbers(rows, name, spec.keys)
+    for name, amounts in numbers.items():
+        column = read_amounts(rows[name], amounts) if amounts else read_numbers(rows, name, spec.keys)
         known = column[~np.isnan(column)]
         moments[name] = [len(known), known.mean(), known.var()] if len(known) else [0, 0, 0]
     return {

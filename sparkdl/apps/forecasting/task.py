@@ -20,6 +20,7 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.combination import CombinationWeights, MaseSpread
 from sparkdl.apps.forecasting.frequency import Frequency
+from sparkdl.apps.forecasting.inputs import NUMBER, decode_categoricals, guess_kinds, parse_inputs
 from sparkdl.apps.forecasting.loss import MASE, TAIL, CalibrationFactors, ForecastLoss, IntervalCoverage, build_targets
 from sparkdl.apps.forecasting.opening_hours import find_closed_steps
 from sparkdl.apps.forecasting.panel import Panel, take
@@ -118,7 +119,14 @@ class Forecasting(HistoryTask[TimeSeries]):
         )
 
     def open_frame(self, data: Any, *, is_complete: bool = True) -> Frame:
-        return self._normalize_keys(super().open_frame(data, is_complete=is_complete))
+        rows = self._normalize_keys(super().open_frame(data, is_complete=is_complete))
+        return self._parse_inputs(rows) if self.state else decode_categoricals(rows, data, self.source)
+
+    def _parse_inputs(self, rows: Frame) -> Frame:
+        numbers = {name: NUMBER for name, encoding in self.state.get("encodings", {}).items() if "mean" in encoding}
+        return parse_inputs(
+            rows, self.source, dict.fromkeys(self.source.targets, NUMBER) | numbers | self.state.get("kinds", {})
+        )
 
     def _normalize_keys(self, rows: Frame) -> Frame:
         """Normalize the series IDs, such as "a " to "a", unless the model was trained without that normalization."""
@@ -127,30 +135,33 @@ class Forecasting(HistoryTask[TimeSeries]):
     def tabulate_outcomes(self, rows: Frame, partition: str) -> Frame:
         spec = replace(self.source, static=(), future=())
         time_format = self.state.get("time_format", "")
-        rows = self._normalize_keys(drop_nulls(rows, spec.time))
+        rows = self._parse_inputs(self._normalize_keys(drop_nulls(rows, spec.time)))
         if spec.aggregate is not None:
             return reshape(rows, spec, time_format)
         return reshape(rewrite_times(rows, spec, time_format), spec, time_format, partition)
 
     def reshape(self, data: Frame, mark: str | None = None) -> Frame:
         """Return one row per series and step. See `reshaping.reshape`."""
-        return reshape(data, self.source, self.state.get("time_format", ""), mark)
+        return reshape(self._parse_inputs(data), self.source, self.state.get("time_format", ""), mark)
 
     def open_long_rows(self, data: Any) -> Frame:
         """Open a table and reshape it, before any state is fitted."""
         rows = self.open_frame(data)
+        rows = parse_inputs(rows, self.source, guess_kinds(rows, self.source))
         return rows if self._long == self.source else reshape(rows, self.source, choose_time_format(rows, self.source))
 
     def describe_table(self) -> DataSpec:
-        """Also read the categories of the training data as text, even if a file has only those like "007"."""
+        """Also read categories and formatted values as text, even if a file has only those like "007"."""
         table = super().describe_table()
         categories = (name for name, encoding in self.state.get("encodings", {}).items() if "values" in encoding)
-        return replace(table, text=(*table.text, *categories))
+        return replace(table, text=tuple(dict.fromkeys((*table.text, *categories, *self.state.get("kinds", ())))))
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         if previous is None:
             time_format = choose_time_format(data, self.source)
-            task = type(self)(self.source, fit_state(reshape(data, self.source, time_format), self._long, time_format))
+            kinds = guess_kinds(data, self.source)
+            rows = reshape(parse_inputs(data, self.source, kinds), self.source, time_format)
+            task = type(self)(self.source, fit_state(rows, self._long, time_format, kinds))
         elif replace(previous.source, **{key: getattr(self.source, key) for key in CHANGEABLE}) == self.source:
             series = sum(summarize(previous.reshape(data), self._long, _count_series))
             # The weights of a plain model suit the robust method too, because its windows have the same layout.
@@ -164,6 +175,12 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def with_basic_state(self) -> Self:
         return type(self)(self.source, self.state | {"normalizes_keys": False, "expects_walks": False})
+
+    def limit_state(self, saved: Mapping[str, Any]) -> Self:
+        task = super().limit_state(saved)
+        if "kinds" in self.state.keys() - task.state.keys():  # the run encoded each column by its type
+            task.state["encodings"] = saved["state"]["encodings"]
+        return task
 
     def describe_examples(self) -> DataSpec:
         return DataSpec(("window",), "targets", valid_column="is_valid", standardize_target=False)

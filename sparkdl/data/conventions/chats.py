@@ -29,12 +29,17 @@ def is_message(value: object) -> bool:
     return isinstance(value, Mapping) and all(value.keys() & set(keys) for keys in (ROLE_KEYS, CONTENT_KEYS))
 
 
+def has_known_role(message: Message) -> bool:
+    """Return whether a message is from the system, a user, an assistant or a tool."""
+    return _read_role(message) in ROLES
+
+
 def parse_chat(text: str) -> list[Message] | None:
     """Parse a JSON or Python literal of a list of chat messages. Return None for any other text."""
     value = parse_written(text) if re.match(r"\s*\[\s*\{", text) else None
     if not isinstance(value, list) or not all(map(is_message, value)):
         return None
-    return value if any(_read_role(each) in ROLES for each in value) else None
+    return value if any(map(has_known_role, value)) else None
 
 
 def awaits_answer(chat: list[Message]) -> bool:

@@ -18,10 +18,11 @@ import pyarrow as pa
 
 from sparkdl._base.device_jobs import is_in_task
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io.arrow import get_logical_type, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.event_fields import flatten_events, match_fields
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.records import is_lenient
 from sparkdl.errors import DataError
@@ -49,7 +50,12 @@ class LenientColumns(NamedTuple):
         spec = info.scoring_spec
         kinds = {name: kind for name, kind in spec.columns.items() if not (kind.is_variable_length or kind.list_length)}
         columns = (TableColumn(name, kind, "text", is_lenient=name in spec.lenient) for name, kind in kinds.items())
-        return cls([column for column in columns if is_lenient(column, pa.string())], spec.missing)
+        lenient = [column for column in columns if is_lenient(column, pa.string())]
+        for name, kind in spec.columns.items():
+            lenient += (
+                TableColumn(f"{name}.{k}", each, "text", origin=name) for k, each in kind.lenient_fields.items()
+            )
+        return cls(lenient, spec.missing)
 
     def check(
         self, batches: Iterable[pa.RecordBatch], source: str = "the input", *, is_part: bool | None = None
@@ -65,24 +71,24 @@ class LenientColumns(NamedTuple):
         is_part = is_in_task() if is_part is None else is_part
         present = Counter[str]()
         unreadable = {column.name: Counter[str]() for column in self.columns}
-        rows = 0
+        rows = Counter[str]()  # or events
         for batch in batches:
             yield batch
-            rows += batch.num_rows
-            named = match_batch(batch, unreadable)
+            named = match_batch(batch, [column.origin or column.name for column in self.columns])
             for column in self.columns:
-                if column.name in named.schema.names and is_text(get_logical_type(named[column.name].type)):
-                    present[column.name] += self._count(column, named[column.name], unreadable[column.name])
+                rows[column.name] += len(values := _select_values(named, column))
+                if is_text(get_logical_type(values.type)):
+                    present[column.name] += self._count(column, values, unreadable[column.name])
         for column, counts in zip(self.columns, unreadable.values(), strict=True):
             has_other_form = len(counts) > MAX_UNREADABLE and 2 * counts.total() > present[column.name]
             # One repeated word may stand for a missing value, so it counts only if it fills most of the rows.
-            if has_other_form or (not is_part and counts.total() > max(MAX_UNREADABLE, rows / 2)):
+            if has_other_form or (not is_part and counts.total() > max(MAX_UNREADABLE, rows[column.name] / 2)):
                 unit = getattr(column.kind, "unit", "")
                 form = f"in the unit {unit!r}" if unit else "as in the training data"
                 raise UnreadableInputError(
                     f"Most values of a feature must be readable, but column {column.name!r} of {source} is unreadable "
-                    f"in {counts.total():,} of {rows:,} rows, such as {next(iter(counts))[:40]!r}. Write the values "
-                    f"{form}, or replace them by nulls."
+                    f"in {counts.total():,} of {rows[column.name]:,} {'events' if column.origin else 'rows'}, such as "
+                    f"{next(iter(counts))[:40]!r}. Write the values {form}, or replace them by nulls."
                 )
 
     def _count(self, column: TableColumn, values: pa.Array, unreadable: Counter[str]) -> int:
@@ -101,6 +107,17 @@ class LenientColumns(NamedTuple):
                 # Further spellings are counted as the first, which bounds the memory.
                 unreadable[text if len(unreadable) <= MAX_UNREADABLE else next(iter(unreadable))] += 1
         return len(texts)
+
+
+def _select_values(rows: pa.RecordBatch, column: TableColumn) -> pa.Array:
+    """Return the values of a column, or of a field in the events of its origin, or nulls if there is none."""
+    name = column.origin or column.name
+    values = rows[name] if name in rows.schema.names else pa.nulls(len(rows))
+    if not (column.origin and is_list(values.type)):
+        return values
+    events, row = flatten_events(values)
+    key = column.name.removeprefix(f"{name}.")
+    return match_fields(events, [key]).get(key, pa.nulls(len(row)))
 
 
 def require_features_in_files(

@@ -72,7 +72,7 @@ class Field:
         Numbers are Unix times, whose unit from seconds to nanoseconds follows from their size.
         """
         kind = self.kind if isinstance(self.kind, Time) else Time()
-        if kind.format != SERIAL and not kind.period and self._holds_numbers(values):
+        if kind.format != SERIAL and not kind.period and self.holds_numbers(values):
             seconds = replace(self, kind=Number()).read_numbers(values, problems)
             for _ in range(3):
                 seconds = np.where(np.abs(seconds) > MAX_EPOCH_SECONDS, seconds / 1000, seconds)
@@ -80,7 +80,8 @@ class Field:
         x, _ = replace(self, kind=replace(kind, zone="UTC"))._parse(values, problems)
         return np.where(x["f0"] == NO_TIME, np.nan, x["f0"] / DAY)
 
-    def _holds_numbers(self, values: pa.Array) -> bool:
+    def holds_numbers(self, values: pa.Array) -> bool:
+        """Return whether times are Unix times, also as strings, and not dates or timestamps."""
         if not is_text(values.type):
             return is_number(values.type) or pa.types.is_null(values.type)
         first = trim_and_mask_missing(values.drop_null()[:8], self.missing)

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from sparkdl._base.logs import inform
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import get_logical_type, is_integral_type, is_number, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_integral_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string_array
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.io.values import ISO
@@ -55,12 +55,14 @@ def infer_event_fields(spec: DataSpec, source: Source, guess: Guess) -> DataSpec
 
     The rows are sampled uniformly, because the first rows often have no events yet.
     """
-    found = {field.name: Events() for field in source.get_fields(spec.features) if holds_events(field.type)}
-    kinds = {name: kind for name, kind in {**found, **spec.columns}.items() if isinstance(kind, Events)}
+    lists = [f for f in source.get_fields(spec.features) if is_list(f.type) and pa.types.is_struct(f.type.value_type)]
+    kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Events)}
+    undeclared = [field.name for field in lists if field.name not in spec.columns]
     names = [name for name in spec.required_columns if name in (*spec.features, spec.valid_time)]
-    if not kinds or not (batches := source.sample_uniformly(names, SAMPLE_ROWS)):
+    if not (kinds or undeclared) or not (batches := source.sample_uniformly(names, SAMPLE_ROWS)):
         return spec
     sample = pa.Table.from_batches(batches).select(names)
+    kinds |= {name: Events() for name in undeclared if holds_events(sample[name].type, sample[name])}
     inferred = {name: _infer_events(name, kind, sample, spec, guess) for name, kind in kinds.items()}
     return replace(spec, columns={**spec.columns, **inferred})
 
@@ -169,7 +171,11 @@ def _guess_kinds(name: str, given: Events, events: Mapping[str, pa.Array], spec:
             f"{format_names(events) or 'no field'}. Convert the fields, or exclude the column."
         )
     times = [key for key in fields if key not in given.kinds and _holds_times(key, fields[key])]
-    declared = {key: given.get_field(key).kind for key in fields if key in given.kinds} | dict.fromkeys(times, Time())
+    declared = {key: given.get_field(key).kind for key in fields if key in given.kinds}
+    for key in times:
+        values = decode_arrow_encodings(fields[key])
+        is_iso = is_text(values.type) and not Field(key, Time(), spec.missing).holds_numbers(values)
+        declared[key] = Time(format=ISO if is_iso else "")
     ambiguous = tuple(key for key, kind in declared.items() if getattr(kind, "amounts", ""))
     own = DataSpec(tuple(fields), columns=declared, missing=spec.missing, ambiguous=ambiguous)
     try:
@@ -179,10 +185,9 @@ def _guess_kinds(name: str, given: Events, events: Mapping[str, pa.Array], spec:
         raise DataError(f"{e} It is a field of the events in {name!r}, so set its kind with {example}.") from None
     lists: dict[str, list[str]] = {group: [] for group in (*GROUPS.values(), "caseless")}
     kinds: dict[str, Any] = dict(given.kinds)
-    for key, kind in found.columns.items():
+    for key, guessed in found.columns.items():
         values = decode_arrow_encodings(fields[key])
-        # Free text can only be a category here, and a duration counts days.
-        kind = Number() if is_time_span(values.type) else kind if type(kind) in (Number, Time, Category) else Category()
+        kind = guessed if type(guessed) in (Number, Time, Category) else Category()  # as free text must be here
         options = describe_parsing(kind)
         groups = {GROUPS[options["kind"]]}
         # Ids, times and formatted numbers gain too little from a second reading.
@@ -195,7 +200,7 @@ def _guess_kinds(name: str, given: Events, events: Mapping[str, pa.Array], spec:
         for group in groups:
             lists[group].append(key)
     lists["caseless"] += given.caseless
-    lists["lenient"] = [*given.lenient, *found.lenient, *(key for key in times if is_text(fields[key].type))]
+    lists["lenient"] = [*given.lenient, *found.lenient, *(key for key in times if key in kinds)]
     listed: dict[str, Any] = {group: sorted({*keys}) for group, keys in lists.items()}
     return replace(given, kinds=kinds, **listed)
 

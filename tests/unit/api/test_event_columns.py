@@ -16,6 +16,7 @@ from sparkdl.data import Events
 from sparkdl.data.info import find_ordering_time
 from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.storage.upgrade import upgrade
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -69,7 +70,7 @@ def row():
 
 
 def test_the_default_model_finds_the_latest_event_in_the_rows_category(model):
-    expected = Events("now", numbers=("amount", "returned"), categories=("store",), times=("at",))
+    expected = Events("now", numbers=("amount", "returned"), categories=("store",), times=("at",), caseless=["store"])
     assert get_kind(model) == sparkdl.data.Events(**{**vars(expected), "matches": [["store", "shop"]]})
     assert model.evaluate(pd.DataFrame(draw_rows(300, seed=1)))["accuracy"] > 0.95
 
@@ -100,10 +101,98 @@ def test_an_event_that_is_not_before_the_row_is_left_out_with_a_warning(model, r
     assert "not known to precede the row's time" in caplog.text
 
 
-def test_a_zone_on_only_one_side_is_reported(model, row, caplog):
-    with caplog.at_level(logging.WARNING):
-        model.predict({**row, "now": pd.Timestamp(row["now"], tz="Asia/Tokyo")})
-    assert "The other is read as UTC" in caplog.text
+def test_times_without_a_zone_are_in_that_of_the_row(model, row):
+    zoned = {**row, "now": pd.Timestamp(row["now"], tz="Asia/Tokyo")}
+    np.testing.assert_allclose(model.predict(zoned), model.predict(row), atol=1e-5)
+
+
+@pytest.mark.parametrize("write", [pd.Timestamp, pd.Timestamp.isoformat])
+def test_a_plain_date_starts_in_the_zone_of_the_events(write):
+    def order(hour, zone="Asia/Tokyo"):
+        time = pd.Timestamp(START + timedelta(hours=hour), tz="Asia/Tokyo")
+        return {"at": write(time.tz_convert(zone)), "amount": float(hour)}
+
+    histories = [[order(-5)], [order(-5), order(-1)], [order(-5), order(-1), order(3)]]
+    rows = pd.DataFrame({"now": START.date(), "orders": histories * 10, "y": [0, 1] * 15})
+    model = fit(rows, "mlp", spec=TIMED)
+    one, two, three = model.predict(rows[:3])
+    np.testing.assert_allclose(two, three, atol=1e-6)
+    assert np.abs(one - two).min() > 1e-5
+    converted = {"now": START.date(), "orders": [order(hour, "UTC") for hour in (-5, -1, 3)]}
+    np.testing.assert_allclose(model.predict(converted)[0], two, atol=1e-6)
+
+
+def test_a_stored_model_without_a_zone_keeps_utc(model, tmp_path):
+    model.save(tmp_path / "model")
+    record = json.loads((tmp_path / "model" / "model.json").read_text())
+    del record["data"]["spec"]["columns"]["orders"]["zone"]
+    assert upgrade("model", record)["data"]["spec"]["columns"]["orders"]["zone"] == "UTC"
+
+
+def test_a_field_that_no_event_has_is_refused(model, row):
+    orders = [{"amt" if key == "amount" else key: value for key, value in order.items()} for order in row["orders"]]
+    with pytest.raises(DataError, match=r"must have the field 'amount'; got .*amt"):
+        model.predict({**row, "orders": orders})
+
+
+def test_rows_may_spell_a_field_in_different_letter_cases(model, row):
+    capitals = {**row, "orders": [{key.upper(): value for key, value in order.items()} for order in row["orders"]]}
+    np.testing.assert_allclose(model.predict([row, capitals]), model.predict([row, row]), atol=1e-6)
+
+
+def fit_field(values, name="v", **options):
+    events = pd.DataFrame({"id": np.arange(len(values)) // 2, "at": START, name: values})
+    rows = pd.DataFrame({"id": range(len(values) // 2), "at": START + timedelta(2)})
+    rows = sparkdl.attach_events(rows, events, key="id", time="at").assign(y=rows.id % 2)
+    return fit(rows[["events", "y"]], "mlp", **options), rows
+
+
+@pytest.mark.parametrize(
+    ("values", "is_number", "is_category"),
+    [
+        (pd.Categorical(np.arange(80) % 7), False, True),
+        (pd.Categorical(np.arange(80) % 7, ordered=True), True, False),
+        (5000 + 7 * (np.arange(80) % 30), True, True),
+        ([f"{i % 30:05}" for i in range(80)], True, True),
+        ([f"{i}.5 {'kg' if i % 2 else 'pcs'}" for i in range(80)], True, True),
+        ([f"a note about order {i}, which the customer wrote" for i in range(80)], False, True),
+    ],
+    ids=["categorical", "ordered", "codes", "padded", "several units", "text"],
+)
+def test_a_field_that_may_hold_codes_is_read_as_its_column_would_be(values, is_number, is_category):
+    model, rows = fit_field(values)
+    kind = get_kind(model, "events")
+    assert ("v" in kind.numbers, "v" in kind.categories) == (is_number, is_category)
+    np.testing.assert_allclose(model.predict([{"events": rows.events[3]}]), model.predict(rows)[3:4], atol=1e-5)
+
+
+def test_a_field_is_missing_if_a_few_values_are_unreadable_and_refused_if_most_are():
+    model, _ = fit_field([f"${i}.50" for i in range(80)])
+
+    def predict(values):
+        return model.predict([{"events": [{"at": START, "age": 2.0, "v": value}]} for value in values])
+
+    np.testing.assert_allclose(predict(["$3.50", "unknown"]), predict(["$3.50", None]), atol=1e-6)
+    with pytest.raises(DataError, match=r"'events\.v' of the input is unreadable in 30 of 30 events"):
+        predict([f"{i} apples" for i in range(30)])
+
+
+def test_unix_times_may_be_strings():
+    model, rows = fit_field([str(1_700_000_000 + 999 * i) for i in range(80)], name="paid_at")
+    assert set(get_kind(model, "events").times) == {"at", "paid_at"}
+    assert np.isfinite(model.predict(rows)).all()
+
+
+def test_categories_that_differ_only_in_letter_case_stay_apart():
+    assert not get_kind(fit_field(["mW", "MW"] * 40)[0], "events").caseless
+
+
+def test_an_ambiguous_field_is_refused_until_its_kind_is_given():
+    dates = [f"{1 + i % 12:02}/{1 + i % 7:02}/2023" for i in range(80)]
+    with pytest.raises(DataError, match=r"ambiguous format.*data\.columns\.events = .*kinds"):
+        fit_field(dates)
+    given = {"kind": "events", "kinds": {"v": {"kind": "time", "format": "day-first"}}}
+    assert get_kind(fit_field(dates, spec={"columns": {"events": given}})[0], "events").times == ("at", "v")
 
 
 def test_a_long_history_keeps_its_latest_events(row):
@@ -137,7 +226,9 @@ def test_fields_are_inferred_from_json_lines_with_several_histories(tmp_path):
             print(json.dumps({"clicks": clicks, "transfers": transfers, "x": i % 7, "y": i % 2 == 0}), file=file)
     model = fit(str(tmp_path / "rows.jsonl"))
     assert get_kind(model, "clicks") == Events(numbers=("age",), categories=("page_id",), times=("ts",))
-    assert get_kind(model, "transfers") == Events(numbers=("card.valid", "value"), categories=("from",), times=("day",))
+    parsing = {"kinds": {"day": {"kind": "time", "format": "iso"}}, "lenient": ["day"], "caseless": ["from"]}
+    expected = Events(numbers=("card.valid", "value"), categories=("from",), times=("day",), **parsing)
+    assert get_kind(model, "transfers") == expected
 
 
 @pytest.mark.parametrize("strategy", [AllReduce(), ModelAveraging(), Gossip()], ids=lambda each: type(each).__name__)

@@ -132,6 +132,11 @@ class Kind:
         return ()
 
     @property
+    def lenient_fields(self) -> Mapping[str, Kind]:
+        """The kinds of those `fields` in which a string that cannot be read is missing."""
+        return {}
+
+    @property
     def stored_width(self) -> int:
         """The number of float32 values that are stored per struct in a list."""
         return 0

@@ -21,7 +21,7 @@ from sparkdl._base.fields import COUNT
 from sparkdl._base.inputs import split_histories
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
-from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS
+from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS, has_known_role
 from sparkdl.data.event_join.plan import ISO_DATE
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -39,6 +39,8 @@ from sparkdl.errors import ConfigError, DataError, InvalidValueError
 
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
 TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
+SAMPLED_MESSAGES = 100
+MAX_VALUE_WORDS = 2  # as in "12.50 EUR"; longer contents are the messages of named speakers
 FIELD_KINDS: dict[str, type[base.Kind]] = {"number": Number, "category": Category, "time": Time}
 
 Reader = Callable[[Field, pa.Array, InvalidRowCollector], Array]
@@ -142,6 +144,10 @@ class Events(VariableLengthKind):
         return (*self.age_fields, *self.numbers, *self.categories)
 
     @property
+    def lenient_fields(self) -> Mapping[str, base.Kind]:
+        return {key: self.get_field(key).kind for key in self.lenient if key in self.fields}
+
+    @property
     def age_fields(self) -> tuple[str, ...]:
         """The names of the event fields that are converted to ages. Events are sorted by the first one."""
         return (self.age, *self.times) if self.age else self.times
@@ -243,12 +249,19 @@ class Events(VariableLengthKind):
         return EventsFeatureEncoder.restore(column, state)
 
 
-def holds_events(arrow_type: pa.DataType) -> bool:
-    """Return whether an Arrow type is a list of structs other than chat messages."""
+def holds_events(arrow_type: pa.DataType, sample: pa.ChunkedArray | None = None) -> bool:
+    """Return whether a column holds lists of structs other than chat messages.
+
+    Events may have the field names of messages, as transfers have "from" and "value". Only a `sample` can tell.
+    """
     if not (is_list(arrow_type) and pa.types.is_struct(arrow_type.value_type)):
         return False
     names = {each.name for each in arrow_type.value_type if not is_number(each.type)}
-    return names.isdisjoint(ROLE_KEYS) or names.isdisjoint(CONTENT_KEYS)
+    if names.isdisjoint(ROLE_KEYS) or names.isdisjoint(CONTENT_KEYS):
+        return True
+    items = [] if sample is None else pc.list_flatten(sample).drop_null()[:SAMPLED_MESSAGES].to_pylist()
+    words = [len(str(item[min(names.intersection(CONTENT_KEYS))]).split()) for item in items]
+    return bool(items and not any(map(has_known_role, items)) and np.median(words) <= MAX_VALUE_WORDS)
 
 
 def _measure_spans(

@@ -69,10 +69,10 @@ def test_values_stand_beside_the_typical_ones_in_every_form_of_input():
         why.describe(4)
 
 
-def test_events_without_any_known_field_are_explained():
+def test_events_without_any_value_are_explained():
     rows = pa.Table.from_pylist([{"orders": [{"amount": i}], "y": i / 3} for i in range(60)])
     model = sparkdl.fit(rows, label="y", epochs=1, workers=1)
-    assert model.explain([{"orders": [{"other": 1}]}]).describe()["features"][0]["value"] == 1
+    assert model.explain([{"orders": [{"amount": None}]}]).describe()["features"][0]["value"] == 1
 
 
 def test_one_of_several_labels_is_explained_by_its_name_with_readable_values():
