@@ -63,7 +63,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
         DataError: If a named column is missing, or no column can be used as a feature.
     """
     given = select_columns(args, data)
-    return inference.infer_config(open_training_data(spark, data, given), data, given)[0]
+    return inference.infer_config(open_training_data(spark, data, given), data, given)
 
 
 def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:

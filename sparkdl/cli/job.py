@@ -30,8 +30,8 @@ from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE, synthetic
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
-from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
 from sparkdl.fitting.from_config import build_checkpoint_config, fit_from_config
+from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.summary import format_parameter_table
@@ -98,7 +98,7 @@ def train(
     spark: SparkSession | None,
     on_start: Callable[[FitSpec], None] | None = None,
     *,
-    hints: ColumnHints = NO_HINTS,
+    inferred: InferredConfig | None = None,
 ) -> TrainingJobResult:
     """Train, save and test a model. An interrupted run leaves only its checkpoint.
 
@@ -106,7 +106,7 @@ def train(
         config: Job configuration.
         spark: Session to train on, or None to train on this machine without Spark.
         on_start: Called once before the first training step.
-        hints: What a sample of the files has shown about the columns.
+        inferred: What was inferred from the files to build `config`, if anything.
 
     Raises:
         ConfigError: If the output exists or cannot be written. This is checked before training.
@@ -134,7 +134,7 @@ def train(
     model = fit_from_config(
         config,
         rows,
-        hints=hints,
+        inferred=inferred,
         valid=valid,
         weights=config.model.weights,
         checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),

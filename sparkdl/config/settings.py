@@ -88,9 +88,6 @@ class RunOptions(NamedTuple):
     Attributes:
         learns_full_state: Whether a forecaster normalizes its series IDs and detects random walks, and a recommender
             caps its window.
-        reads_contents: Whether inference inspects the values in lists, and a PyTorch module's label names and loss.
-        guesses_features: Whether the features are inferred again, instead of being those of the checkpoint.
-        reviews_guesses: Whether inference checks integer lists and labels for other interpretations, such as token IDs.
         imports_training_step: Whether a `LightningModule` trains with its `training_step`, and a module keeps the task.
         scores_positive_class: Whether "f1", "precision" and "recall" of two classes score the positive class, instead
             of averaging both.
@@ -99,9 +96,6 @@ class RunOptions(NamedTuple):
     """
 
     learns_full_state: bool = True
-    reads_contents: bool = True
-    guesses_features: bool = True
-    reviews_guesses: bool = True
     imports_training_step: bool = True
     scores_positive_class: bool = True
     rate_chooses_tuning: bool = True

@@ -51,11 +51,8 @@ class ReadingOptions(NamedTuple):
         detects_text: Whether columns of free text and of sparse vectors are detected.
         caps_holdout: Whether the default validation share shrinks on large data.
         finds_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
-        reads_contents: Whether inference inspects the values in lists, and not only the column types.
-        follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
-        reviews_guesses: Whether columns that resemble token ids, prices or tags are verified before being read as such.
         groups_copies: Whether true duplicates in a table stay on one side of the validation split.
         applies_decoder: Whether `predict` applies the decoder of a custom task, as `transform` does.
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
@@ -88,11 +85,8 @@ class ReadingOptions(NamedTuple):
     detects_text: bool = True
     caps_holdout: bool = True
     finds_numbers: bool = True
-    reads_contents: bool = True
-    follows_modules: bool = True
     skips_padding: bool = True
     balances_tokens: bool = True
-    reviews_guesses: bool = True
     groups_copies: bool = True
     applies_decoder: bool = True
     splits_by_prompt: bool = True

@@ -7,7 +7,6 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.devices import Device
@@ -41,7 +40,6 @@ from sparkdl.fitting.arguments.settings import (
 )
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.fitting.guesses.short_form import Call, GivenArguments, complete_call
-from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.plan.kernels import is_small_fit
 from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import CheckpointPlan
@@ -64,6 +62,8 @@ from sparkdl.train.interrupt import INTERRUPTED, OnInterrupt, propagate_stop, wa
 from sparkdl.train.step.allocator import release_freed_memory
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
     from sparkdl.api.inference.inputs import Dataset
     from sparkdl.nn.onnx import ImportedNetwork
 
@@ -214,8 +214,7 @@ def fit(
 
     net = identify_base_model(net, weights)
     columns = {"label": label, "features": features, "task": task}
-    read_settings = partial(read_resumed_settings, to_checkpoint_plan(checkpoints))
-    passed = GivenArguments(net, spec, columns, exclude, loss, classes, weights, read_settings)
+    passed = GivenArguments(net, spec, columns, exclude, loss, classes, weights, to_checkpoint_plan(checkpoints))
     call = complete_call(source, valid, passed)
 
     training = keep_recipe(training, optimizer, weights) if call.keeps_recipe else training
@@ -245,18 +244,19 @@ def run_fit(
     on_start: Callable[[FitSpec], None] | None,
     on_interrupt: OnInterrupt,
     loaded_module: Any = None,
+    value_counts: Mapping[str, pa.Table] | None = None,
     **options: Any,
 ) -> TrainedModel:
     """Write the shards, plan and train, after the omitted arguments of `fit` have been inferred.
 
     `options` are passed to `resolve_arguments`. The model's metrics on the test rows of `call` are shown at the end.
-    The model keeps `loaded_module` for `to_torch`.
+    The model keeps `loaded_module` for `to_torch`. See `FitRequest` for `value_counts`.
     """
     spec = call.spec
     source = open_source(call.data, spec)
     check_gpu_settings(source.spark, settings.training.device)
     valid = None if call.valid is None else open_source(call.valid, spec)
-    options["knows_task"] = bool(call.hints.profiles)
+    options["knows_task"] = call.inferred is not None
     network = title_network(settings.net)
     display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec), network, call.choices)
 
@@ -272,7 +272,8 @@ def run_fit(
     with warn_of_earlier_result(), source.supervise() as stop:
         shown = replace(settings, callbacks=display.callbacks)
         request = resolve_arguments(source, spec, shown, valid=valid, **options)
-        request = replace(request, hints=call.hints, decisions=[*call.decisions, *request.decisions])
+        request = replace(request, inferred=call.inferred, value_counts=value_counts)
+        request = replace(request, decisions=[*call.decisions, *request.decisions])
         warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display, warn_once(), ExitStack() as kernels:
             Callbacks(display.callbacks).start_phase("reading the data")

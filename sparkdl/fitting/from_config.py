@@ -6,16 +6,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from typing import Any
 
+import pyarrow as pa
+
 from sparkdl._base.sources import USER, Decision, SettingSource
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.specs import resolve_spec
 from sparkdl.config import Config
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import list_guesses
-from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
 from sparkdl.fitting.arguments.request import list_given_values
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_training_options
 from sparkdl.fitting.fit import run_fit
+from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.short_form import Call
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.train import FitSpec
@@ -33,13 +35,14 @@ def fit_from_config(
     on_start: Callable[[FitSpec], None] | None = None,
     overrides: Mapping[str, Any] | None = None,
     source: SettingSource = USER,
-    hints: ColumnHints = NO_HINTS,
+    inferred: InferredConfig | None = None,
+    value_counts: Mapping[str, pa.Table] | None = None,
 ) -> TrainedModel:
     """Train on `rows` with the model and hyperparameters of `config`.
 
     The keyword arguments, result and errors are those of `fit`. `callbacks` run after the configured ones. An interrupt
     returns the partially trained model. `overrides` replace arguments of `fit`, by name, and the model reports `source`
-    for them. `hints` say what the caller knows about the columns.
+    for them. See `FitRequest` for `inferred` and `value_counts`.
     """
     section = config.training
     spec = config.resolve_spec()
@@ -65,8 +68,8 @@ def fit_from_config(
     training = resolve_training_options(settings.training, arguments.pop("effort", None), arguments.pop("device", None))
     settings = replace(settings, training=training)
     valid = arguments.pop("valid", valid)
-    call = Call(open_source(rows), settings.net, spec, settings.loss, hints, [configured], valid=valid)
-    return run_fit(call, settings, source=source, **arguments)
+    call = Call(open_source(rows), settings.net, spec, settings.loss, inferred, [configured], valid=valid)
+    return run_fit(call, settings, source=source, value_counts=value_counts, **arguments)
 
 
 def build_fit_settings(config: Config) -> FitSettings:

@@ -244,7 +244,6 @@ def _infer_network(source: Source, spec: DataSpec, initial_model: Any) -> tuple[
     """
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     given = Selection(spec.features, has_split=True, max_table_width=MAX_ENTRIES, encodes_images=False)
-    given = given._replace(reads_contents=model is None or model.data.spec.reading.reads_contents)
     given = given.add_options(spec.to_dict())._replace(recognizes_pixels=False)
     is_dense = model is not None and not model.data.spec.columns
     given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)

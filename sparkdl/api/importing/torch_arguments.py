@@ -91,7 +91,7 @@ def _import_with_loss(
         assert imported.own_loss is not None
         return imported, wrap_own_loss(imported.own_loss, allows_classes=False)
     names = _find_label_arguments(module, spec, labels)
-    if names and is_fallback_loss(loss) and spec.reading.follows_modules and labels[0].element != "string":
+    if names and is_fallback_loss(loss) and labels[0].element != "string":
         imported, own = _import_with_loss(module, spec, inputs, labels, None)
         if imported.own_loss is None:
             return imported, loss

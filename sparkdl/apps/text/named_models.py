@@ -22,7 +22,6 @@ from sparkdl.data import Chat, DataInfo
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.arguments.presets import Preset
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.holdout import fill_validation
@@ -89,9 +88,7 @@ class NamedModelRecipe(AdapterRecipe):
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         return self.preset.apply_preprocessing_defaults(spec, has_validation_set)
 
-    def describe_arrays(
-        self, spec: DataSpec, source: base.Source, known: DataInfo | None, hints: ColumnHints
-    ) -> DataSpec:
+    def describe_arrays(self, spec: DataSpec, source: base.Source, known: DataInfo | None) -> DataSpec:
         has_prompts = isinstance(spec.columns.get(spec.features[0]), Chat)
         return choose_prompt_format(spec, source) if has_prompts and known is None else spec
 

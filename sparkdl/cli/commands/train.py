@@ -19,6 +19,7 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl._base.devices import Device
@@ -40,15 +41,15 @@ from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
 from sparkdl.data.io.arrow import is_spark_image_type
 from sparkdl.data.io.image_files import LABEL
-from sparkdl.data.spec import SCALING, DataSpec, add_guesses
+from sparkdl.data.source.base import Source
+from sparkdl.data.spec import DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.fitting.arguments.base_models import identify_base_model, use_stored_base
-from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.selection import SPLIT_KEYS, Selection
-from sparkdl.fitting.guesses.stored import read_resumed_settings, read_stored_spec
+from sparkdl.fitting.guesses.stored import follow_parent, read_stored_info, restore_config
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import choose_task, takes_values
@@ -106,9 +107,9 @@ def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
     if args.conf or args.histories:
         config = _declare_columns(load(args.conf, args.set, args.allow_code))
-        hints = NO_HINTS
+        inferred = None
     else:
-        config, hints = _infer_config_from_data(args)
+        config, inferred = _infer_config_from_data(args)
     if args.verbose:
         print(job.format_config(config))
     config, spark = _start_spark_if_needed(config, args.master)
@@ -119,7 +120,7 @@ def run(args: argparse.Namespace) -> int:
         config,
         spark,
         on_start=lambda task: print(job.format_layer_summary(task, args.verbose), flush=True),
-        hints=hints,
+        inferred=inferred,
     )
     if outcome.model.profile is not None:
         print(outcome.model.profile.format_report())
@@ -164,39 +165,21 @@ def _load_draft(args: argparse.Namespace) -> Config:
     return load(None, overrides, defaults={"data": {key: value for key, value in data.items() if value}})
 
 
-def _describe_overrides(
-    args: argparse.Namespace, table: Mapping[str, Any], draft: Config
-) -> tuple[Selection, DataSpec | None]:
-    """Return the `Selection` from the options and the overrides in `table`, and the spec of the model to fine-tune."""
+def _describe_overrides(args: argparse.Namespace, table: Mapping[str, Any], draft: Config) -> Selection:
+    """Return the `Selection` from the options and the overrides in `table`."""
     keys = table.get("data", {})
     model = table.get("model", {})
-    given = select_columns(args, draft.data).add_options(keys).resume(read_resumed_settings(draft.checkpoint))
+    given = select_columns(args, draft.data).add_options(keys)
     network = match_name(str(model.get("name", "")), NETWORKS) or None
     given = given._replace(network=identify_base_model(network, model.get("weights")))
     if "function" in model or takes_values(LOSSES.get(match_name(str(table.get("loss", {}).get("name")), LOSSES))):
         given = given._replace(reads_label_lists=True)
     if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
         given = given._replace(features=keys["features"])
-    if not model.get("weights"):
-        return given, None
-    stored = read_stored_spec(str(model["weights"]))
-    if stored is not None:
-        given = given._replace(stored_features=stored.features, stored_images=[*stored.columns])
-    if stored is None or not stored.reading.reads_contents:
-        return given._replace(reads_contents=False), stored
-    given = given._replace(earlier_features=stored.features)
-    if stored.label == draft.data.spec.label:
-        implied = "multilabel" if stored.tags else "classification" if stored.target == "classes" else None
-        given = given._replace(
-            resumed_features=stored.features,
-            resumed_task=stored.task_name or implied,
-            reviews_guesses=stored.reading.reviews_guesses,
-            reads_label_lists=given.reads_label_lists or not stored.task_name,
-        )
-    return given, stored
+    return given
 
 
-def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
+def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, InferredConfig]:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     table: dict[str, Any] = {}
     for override in args.set:
@@ -211,11 +194,14 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
         chosen = {f"data.{key}": value for key, value in implied.items() if key == "train" or key not in keys}
         args.set = [*args.set, *_format_overrides(chosen)]
         draft = _load_draft(args)
-    given, stored = _describe_overrides(args, table, draft)
-    inferred, hints = infer_config(open_training_data(spark, draft.data, given), draft.data, given)
+    given = _describe_overrides(args, table, draft)
+    inferred = restore_config(draft.checkpoint, draft.data, given)
+    source = open_training_data(spark, draft.data, given._replace(task=inferred.task) if inferred else given)
+    if inferred is None:
+        infer = partial(infer_config, source, draft.data)
+        parent = read_stored_info(table.get("model", {}).get("weights") or None)
+        inferred = infer(given) if parent is None else follow_parent(parent, draft.data, given, infer)
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
-    for key in SCALING if stored is not None else ():  # the model keeps its own
-        defaults["data"].pop(key, None)
     if "task" in keys:
         defaults.pop("loss", None)  # the task selects its own
     config = _declare_columns(load(None, args.set, args.allow_code, defaults=defaults))
@@ -233,15 +219,16 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     if task.has_tags and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")
     print(inferred.format_overrides(is_folder=bool(implied)), flush=True)
-    if spark is not None and _holds_undeclared_files(spec, hints, inferred):
+    if spark is not None and _holds_undeclared_files(spec, source, inferred):
         # Spark opens the data before the fit has chosen an encoding, and resolves the files only of an image column.
         config = replace(config, data=replace(config.data, spec=add_guesses(spec, image="encoded")))
-    return config, hints._replace(possible_codes=()) if "ambiguous" in keys else hints
+    return config, replace(inferred, ambiguous=()) if "ambiguous" in keys else inferred
 
 
-def _holds_undeclared_files(spec: DataSpec, hints: ColumnHints, inferred: InferredConfig) -> bool:
+def _holds_undeclared_files(spec: DataSpec, source: Source, inferred: InferredConfig) -> bool:
     """Return whether the only feature holds or names image files, and has neither an encoder nor `data.image`."""
     name, *others = spec.features
     if others or spec.columns or spec.image != "none" or inferred.features.get(name, {}).get("kind") != "image":
         return False
-    return not is_spark_image_type(hints.profiles[name].type) and len(spec.shape or (0, 0, 0)) == 3
+    is_decoded = any(is_spark_image_type(field.type) for field in source.get_fields([name]))
+    return not is_decoded and len(spec.shape or (0, 0, 0)) == 3

@@ -5,6 +5,7 @@ The data is read only to detect the task and to import a PyTorch module.
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -12,6 +13,7 @@ from functools import partial
 from typing import Any, cast
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._base.sources import USER, Decision, SettingSource
 from sparkdl._base.typing import Label
@@ -21,22 +23,23 @@ from sparkdl.api.specs import resolve_spec
 from sparkdl.backends import Backend
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.load import convert_argument_to_config
-from sparkdl.config.settings import get_run_options
+from sparkdl.config.settings import flatten_settings, get_run_options
 from sparkdl.data import DataInfo
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec, decode_like_torchvision
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fitting.arguments import full_tuning
 from sparkdl.fitting.arguments.base_models import identify_base_model
-from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
 from sparkdl.fitting.arguments.loss_groups import GROUPS, fill_groups
 from sparkdl.fitting.arguments.presets import RECIPES
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_component, resolve_loss
 from sparkdl.fitting.arguments.torch.lightning import CONFIGURED, follow_lightning
 from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.defaults.negatives import can_share_negatives
+from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.label_reading import add_detected_task, resolve_label
 from sparkdl.fitting.guesses.several_labels import resolve_several_labels
 from sparkdl.fitting.guesses.stored import read_resumed_settings
@@ -49,7 +52,7 @@ from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.traits import get_traits, is_built_in
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.registry import choose_task, lacks_label, match_task_and_network
+from sparkdl.tasks.registry import choose_task, is_fallback_loss, lacks_label, match_task_and_network
 from sparkdl.train import Metric
 from sparkdl.train.step.distillation import Teacher
 
@@ -65,7 +68,9 @@ class FitRequest:
         encoding: The teacher's classes and preprocessing, which the fit adopts. `spec` is then final.
         separates_networks: Whether a model of several networks may train them one by one.
         has_size_limit: Whether a search limits the size of the model, so that a setting must not multiply it.
-        hints: What the caller knows about the columns.
+        inferred: The features, the task and the network, if they were inferred. Checkpoints store them.
+        value_counts: Tables of (value, count) by column. Vocabularies are built from these instead of from the rows.
+        statistics: Target statistics whose column groups a new model reuses instead of choosing its own.
         decisions: The settings so far, with their sources.
     """
 
@@ -86,8 +91,15 @@ class FitRequest:
     encoding: DataInfo | None = field(default=None, repr=False)
     separates_networks: bool = True
     has_size_limit: bool = field(default=False, kw_only=True)
-    hints: ColumnHints = field(default=NO_HINTS, kw_only=True, repr=False)
+    inferred: InferredConfig | None = field(default=None, kw_only=True, repr=False)
+    value_counts: Mapping[str, pa.Table] | None = field(default=None, kw_only=True, repr=False)
+    statistics: TargetStatistics | None = field(default=None, kw_only=True, repr=False)
     decisions: Sequence[Decision] = field(default=(), kw_only=True, repr=False)
+
+    @property
+    def possible_codes(self) -> tuple[str, ...]:
+        """The numeric columns that look like codes, if the features were inferred."""
+        return self.inferred.ambiguous if self.inferred else ()
 
     @property
     def suits_large_batches(self) -> bool:
@@ -175,14 +187,15 @@ def resolve_arguments(
         )
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
-    # A resumed run may keep its sorted tags and its inferred loss, whatever a module offers.
-    run = get_run_options(read_resumed_settings(plan) if name_network(settings.net) is None else None)
-    if not run.imports_training_step and importer is import_network_and_loss:
+    resumed = read_resumed_settings(plan) if name_network(settings.net) is None else {}
+    if resumed.get("data.tags") and not data_spec.tags:  # in their order, whatever a module offers
+        data_spec = replace(data_spec, tags=resumed["data.tags"])
+    if is_fallback_loss(settings.loss) and flatten_settings(loss=settings.loss).items() <= resumed.items():
+        settings = replace(settings, loss=copy.copy(settings.loss))  # which no longer yields to a module's own loss
+    if not get_run_options(resumed).imports_training_step and importer is import_network_and_loss:
         importer = partial(importer, is_plain=True)
     rows = None if data.data is None else data  # the planner may have none
-    plain = replace(data_spec, _reading=data_spec.reading._replace(follows_modules=False))
-    adapted = importer(rows, data_spec if run.reads_contents else plain, settings, classes)
-    data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_reading_of(data_spec))
+    data_spec, settings, classes, module = importer(rows, data_spec, settings, classes)
     if data_spec.image != "none" and (module is not None or getattr(settings.net, "is_imported", False)):
         data_spec = decode_like_torchvision(data_spec)
     settings, frozen = follow_lightning(module, settings, chosen)

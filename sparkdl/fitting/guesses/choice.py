@@ -117,7 +117,7 @@ def _choose_array_options(inputs: RuleInputs, network: str, default: str) -> Map
     if not (is_for_mlp or (given.scales_any_array and kind == "array" and not given.has_columns)):
         return {}
     options: dict[str, Any] = {}
-    if column.pixel_scale and given.reads_contents and not given.has_scaling:
+    if column.pixel_scale and not given.has_scaling:
         # A pixel's own deviation would magnify its rare strokes. The median is the background, which becomes zero.
         mean, std = (float(f"{value:.3g}") for value in column.pixel_scale)
         channels = given.shape[-1] if len(given.shape) > 1 else 1

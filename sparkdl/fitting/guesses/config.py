@@ -16,6 +16,8 @@ from sparkdl.config.sections import DataConfig
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import MULTILABEL, NETWORK_TASKS, REGRESSION, TASKS
 
+STORED = ("skipped", "regression", "multilabel", "ambiguous", "network", "task", "options", "asked")
+
 
 @dataclass(frozen=True)
 class InferredConfig:
@@ -34,6 +36,7 @@ class InferredConfig:
         options: Further arguments of `DataSpec`.
         reason: Why that network was chosen.
         warnings: Warnings to log about the inferred configuration.
+        asked: The label and the user's settings from which it was inferred. See `Selection.describe`.
     """
 
     data: DataConfig
@@ -47,6 +50,18 @@ class InferredConfig:
     options: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     reason: str = field(default="", kw_only=True)
     warnings: tuple[str, ...] = field(default=(), kw_only=True)
+    asked: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return what was decided, for a checkpoint. The features become pairs, which keep their order."""
+        record = {name: getattr(self, name) for name in STORED}
+        return record | {"features": [*self.features.items()]}
+
+    @classmethod
+    def from_json(cls, data: DataConfig, record: Mapping[str, Any]) -> InferredConfig:
+        """Rebuild the result of `to_json`."""
+        stored = {name: record[name] for name in STORED}
+        return cls(data, dict(record["features"]), **stored | {"ambiguous": tuple(record["ambiguous"])})
 
     @property
     def loss(self) -> str | None:

@@ -55,10 +55,6 @@ SKIPPING_RULES: tuple[tuple[str, Callable[[ColumnProfile, Selection, str], bool]
         lambda column, given, label: bool(UNNAMED.fullmatch(column.name)) and not UNNAMED.fullmatch(label),
     ),
     ("it is a row index that pandas or R has saved", lambda column, given, label: column.is_saved_index),
-    (
-        "the checkpoint was trained without it",
-        lambda column, given, label: given.earlier_features is not None and column.name not in given.earlier_features,
-    ),
 )
 
 
@@ -125,8 +121,7 @@ def select_features(
 
 def _is_lost(column: ColumnProfile, given: Selection) -> bool:
     """Return whether dropping a column of an unsupported type would lose usable information. Raw bytes do not count."""
-    is_expected = given.reads_table and given.reads_contents and not given.stored_features
-    return is_expected and column.filled_rows >= MIN_LOST_ROWS and not is_binary_type(column.type)
+    return given.reads_table and column.filled_rows >= MIN_LOST_ROWS and not is_binary_type(column.type)
 
 
 def _advise_excluding(names: Sequence[str]) -> str:
@@ -149,8 +144,8 @@ def _resolve_files(
     has_features = any(not column.is_row_id and column.name not in paths + ids + names for column in columns)
     if given.takes_images or given.modality == "audio" or not has_features:
         images = paths or ids
-    elif given.stored_features or not given.reads_table or given.unlabeled_task:
-        images = [name for name in paths + ids if name in given.stored_images or (name in paths and given.features)]
+    elif not given.reads_table or given.unlabeled_task:
+        images = paths if given.features else []
     else:
         distinct = [c.name for c in columns if c.name in ids and c.is_distinct and not c.is_audio]
         images = [name for name in paths or distinct if name not in given.declared]
@@ -184,8 +179,6 @@ def _find_main_input(
     if has_nested and len(columns) == 2:  # a key repeats if the rows do, or if a subject has several recordings
         names = (column.name for column in columns if pa.types.is_integer(column.type) or column.kind == "category")
         keys |= {name for name in names if SUBJECT_NAME.fullmatch(name) or not given.reads_table}
-    if has_nested:
-        keys |= {column.name for column in columns if given.was_left_out(column.name) and not column.lists}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
     sounds = [column.name for column in columns if column.is_audio and column.name in images]
     if given.modality == "audio" or (sounds and given.task == GENERATION and not given.modality):
@@ -214,7 +207,7 @@ def _find_main_input(
     elif given.takes_images and len(arrays := [column for column in columns if column.lists]) == 1:
         main = arrays[0].name
         reason = "the network reads only images"
-    elif given.reads_contents and len(others) == 1 and _needs_own_network(others[0], given):
+    elif len(others) == 1 and _needs_own_network(others[0], given):
         main = others[0].name
         reason = f"it is the key of {main!r}"
     else:
@@ -224,7 +217,7 @@ def _find_main_input(
 
 def _check_columns_beside_chats(columns: Sequence[ColumnProfile], given: Selection) -> None:
     """Raise DataError if a column rates the answers, or holds the media that the chats are about."""
-    for column in () if given.stored_features else columns:
+    for column in columns:
         advice = _advise_excluding([*given.exclude, column.name])
         is_rating = pa.types.is_boolean(column.type) or column.distinct_values == 2
         if column.name in RATINGS and is_rating:
@@ -243,7 +236,7 @@ def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> d
     """
     lists = [column.name for column in columns if column.lists and column.lists.varies and column.lists.depth == 1]
     others = [column for column in columns if column.name not in lists]
-    if not lists or len(others) != 1 or not given.reads_contents or given.network == OWN_NETWORK or given.has_columns:
+    if not lists or len(others) != 1 or given.network == OWN_NETWORK or given.has_columns:
         return {}
     (key,) = others
     is_key = key.is_key and key.is_distinct and key.kind != "time"
@@ -284,11 +277,11 @@ def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]
     # A query repeats for each of its candidates.
     repeated = [column.name for column in short if column.name not in found and column.longest_text > 1]
     partners = [name for name in repeated if PAIR_NAME.fullmatch(name)]
-    if not any(map(SECOND_TEXT.fullmatch, found)) and len(given.resumed_features) != 2:
+    if not any(map(SECOND_TEXT.fullmatch, found)):
         categories = [c.name for c in short if CATEGORY_NAME.fullmatch(c.name) and c.distinct_values <= MAX_CATEGORIES]
         partners = [name for name in partners if name not in categories or _reads_pairs(given)]
     partners = partners or [c.name for c in short if c.name in repeated and c.longest_text > 2 and _reads_pairs(given)]
-    if len(found) == len(partners) == 1 and len(given.resumed_features) != 1:
+    if len(found) == len(partners) == 1:
         found += partners
     if len(found) not in (1, 2):
         raise ConfigError(
@@ -301,7 +294,7 @@ def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]
 def _reads_pairs(given: Selection) -> bool:
     from sparkdl.pretrained.loading import read_model_config
 
-    return given.reads_contents and is_pair_model(read_model_config(str(given.network)))
+    return is_pair_model(read_model_config(str(given.network)))
 
 
 def is_pair_model(config: Mapping[str, Any]) -> bool:
@@ -313,16 +306,15 @@ def is_pair_model(config: Mapping[str, Any]) -> bool:
 def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given: Selection) -> Sequence[ColumnProfile]:
     """Return `columns` sorted so that the texts of a pair reach the model in the right order.
 
-    The order of a resumed checkpoint is preferred, then `written`, the column order in the file. JSON readers lose that
-    order by sorting the names. If neither order is known and the model treats the two texts differently, a column that
-    is named like a query comes first.
+    `written` is the column order in the file. JSON readers lose that order by sorting the names. If it is unknown and
+    the model treats the two texts differently, a column that is named like a query comes first.
     """
     names = [column.name for column in columns if is_text(column.type)]
     reads_texts = given.modality == "text" or "text" in getattr(given.unlabeled_task, "feature_kinds", ())
     if given.features or len(names) < 2 or not reads_texts:
         return columns
-    order = [*given.resumed_features, *written, *(column.name for column in columns)]
-    is_lost = not (given.resumed_features or written) and names == sorted(names)
+    order = [*written, *(column.name for column in columns)]
+    is_lost = not written and names == sorted(names)
     if is_lost and (given.unlabeled_task or _reads_pairs(given)):
         order.sort(key=lambda name: (not FIRST_TEXT.fullmatch(name), "neg" in name.lower()))
     return sorted(columns, key=lambda column: order.index(column.name))
@@ -378,7 +370,7 @@ def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: Dat
             "Convert other files to a column of lists of numbers."
         )
     lost = [column.name for column in columns if column.name not in features and is_list(column.type)]
-    if lost and all(column.is_key and column.is_distinct for column in used) and given.reads_contents:
+    if lost and all(column.is_key and column.is_distinct for column in used):
         raise DataError(
             f"The only usable columns of {source} are keys: {format_names(features)}. The lists in "
             f"{format_names(lost)} must hold numbers or lists of numbers, and nested lists must be the only feature. "

@@ -12,14 +12,15 @@ import pyarrow as pa
 from sparkdl._base.logs import inform
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
-from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
+from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_spark_image_type, is_text
+from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
+from sparkdl.data.source.queries import complete_samples
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.guesses.choice import choose
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.features import order_texts
@@ -36,8 +37,8 @@ from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION
 log = logging.getLogger(__name__)
 
 
-def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[InferredConfig, ColumnHints]:
-    """Infer the configuration from the result of `Source.open_candidates`. Also return the column hints for the fit.
+def infer_config(source: Source, data: DataConfig, given: Selection) -> InferredConfig:
+    """Infer the configuration from the result of `Source.open_candidates`.
 
     Raises:
         ConfigError: If the network that the user has named cannot read the columns.
@@ -45,22 +46,24 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     """
     spec = data.spec
     path = data.train or ""
+    asked = given.describe(spec)
     names = _list_candidates(source.schema.empty_table(), spec, given)
     sample = read_labelled_sample(source, spec, names, given)
     if sample.num_columns and not sample.num_rows:
         raise DataError(f"{path or 'The data'} must have rows; got no rows. Check the path and any row filter.")
-    columns = _review_lists(profile_columns(sample, names, source.rows, path), lambda _: sample, spec, given)
+    columns = _review_lists(_profile(source, sample, names, spec, path), lambda _: sample, spec, given)
     has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
     given = detect_task(sample, spec, names, given, has_images=has_images, path=path)
     columns = list(order_texts(columns, list(source.get_file_formats()), given))
     if given.reads_table and not given.features and len(columns) > 1:
-        open_columns = (each for each in columns if each.name not in (*given.declared, *given.stored_features))
+        open_columns = (each for each in columns if each.name not in given.declared)
         given = given._replace(row_ids=list_row_ids(open_columns, sample, source))
     task, is_declared = None, False
-    # The loss, a module or a resumed run may have decided what several labels mean.
-    may_be_mixed = given.task in (None, REGRESSION.name) and not (given.reads_label_lists or given.resumed_features)
-    is_mixed = MULTITASK in (given.task, given.resumed_task)
-    is_mixed = is_mixed or (may_be_mixed and needs_own_tasks(source, sample, columns, spec, given, masks=True))
+    # The loss or a module may have decided what several labels mean.
+    may_be_mixed = given.task in (None, REGRESSION.name) and not given.reads_label_lists
+    is_mixed = given.task == MULTITASK or (
+        may_be_mixed and needs_own_tasks(source, sample, columns, spec, given, masks=True)
+    )
     if given.label_kind is None and given.unlabeled_task is None and not is_mixed:
         task, is_declared = infer_label_task(source, sample, columns, spec, given)
     config = _report(choose(columns, task, data, given))
@@ -69,9 +72,7 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     if is_mixed:
         tasks = {"label_tasks": dict.fromkeys(spec.label_columns, given.task)} if given.task == REGRESSION.name else {}
         config = replace(config, task=MULTITASK, options={**config.options, **tasks})
-    profiles = {column.name: column for column in columns if column.name in config.features}
-    is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
-    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled=is_scaled)
+    return replace(config, asked=asked)
 
 
 def infer_network(source: Source, data: DataConfig, given: Selection) -> InferredConfig:
@@ -83,6 +84,15 @@ def infer_network(source: Source, data: DataConfig, given: Selection) -> Inferre
     return _report(choose(columns, None, data, given))
 
 
+def _profile(
+    source: Source, sample: pa.Table, names: Sequence[str], spec: DataSpec, path: str
+) -> tuple[ColumnProfile, ...]:
+    """Profile the sampled columns. A string column that the first rows lack is judged by its later values."""
+    strings = (name for name in names if is_text(get_logical_type(sample[name].type)))
+    first = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in strings}
+    return profile_columns(sample, names, source.rows, path, complete_samples(source, first, spec.missing))
+
+
 def _review_lists(
     columns: Sequence[ColumnProfile], read_rows: Callable[[Sequence[str]], pa.Table], spec: DataSpec, given: Selection
 ) -> list[ColumnProfile]:
@@ -91,11 +101,7 @@ def _review_lists(
     The profiles are unchanged if the user's network or settings already determine how the lists are read.
     """
     is_declared = given.declares_array or (given.has_columns and len(columns) == 1)
-    if (
-        not (given.reviews_guesses and given.reads_contents)
-        or is_declared
-        or given.network not in (None, DEFAULT, "mlp")
-    ):
+    if is_declared or given.network not in (None, DEFAULT, "mlp"):
         return list(columns)
 
     def read_column(name: str) -> list[pa.ChunkedArray]:
@@ -103,7 +109,7 @@ def _review_lists(
         sample = read_rows(names)
         return [sample[each] for each in names if each in sample.column_names]
 
-    may_refuse = not (given.stored_features or given.unlabeled_task)
+    may_refuse = given.unlabeled_task is None
     return [review_integer_lists(c, partial(read_column, c.name), len(columns) == 1, may_refuse) for c in columns]
 
 

@@ -39,7 +39,7 @@ def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict
     if is_alone:
         return {"kind": _name_nested_kind(column, given), "shape": column.shape}
     size = math.prod(column.shape)
-    is_flattened = given.reads_table and not column.lists.varies and not given.was_left_out(column.name)
+    is_flattened = given.reads_table and not column.lists.varies
     return {"kind": "sequence", "length": size} if is_flattened and column.shape and size <= MAX_TABLE_LIST else None
 
 
@@ -49,7 +49,7 @@ def holds_history(name: str, lists: ListProfile, is_tagged: bool) -> bool:
 
 
 def _name_nested_kind(column: ColumnProfile, given: Selection) -> str:
-    if column.holds == "recording" and given.reads_contents and not given.shape:
+    if column.holds == "recording" and not given.shape:
         return "recording"
     shape = column.shape
     is_square = len(shape) == 2 and shape[0] == shape[1]  # other matrices are more often sequences
@@ -58,18 +58,18 @@ def _name_nested_kind(column: ColumnProfile, given: Selection) -> str:
 
 
 def _choose_list_kind(column: ColumnProfile, lists: ListProfile, given: Selection, is_alone: bool) -> dict[str, Any]:
-    reads_contents = given.reads_contents and not given.declares_array and given.unlabeled_task is None
+    is_open = not given.declares_array and given.unlabeled_task is None
     has_one_size = not lists.varies and not is_text(column.type.value_type)
-    is_array = has_one_size and (column.holds == "array" or not reads_contents)
+    is_array = has_one_size and (column.holds == "array" or not is_open)
     if is_alone and (is_array or given.shape):
         return {"kind": "array", "shape": (lists.longest,)}
-    length = min(lists.longest or 1, MAX_TABLE_LIST if reads_contents else SHORT_LIST)
+    length = min(lists.longest or 1, MAX_TABLE_LIST if is_open else SHORT_LIST)
     if length > LONG_ROW_RATIO * lists.usual:
         length = min(length, max(lists.usual, SHORT_LIST))
     are_measured = column.holds == "recording" or (column.holds == "array" and length > SHORT_LIST)
-    if not lists.is_discrete or (reads_contents and are_measured):
+    if not lists.is_discrete or (is_open and are_measured):
         return {"kind": "sequence", "length": length}
-    if reads_contents and is_alone and lists.padding is not None:
+    if is_open and is_alone and lists.padding is not None:
         return {"kind": "categories", "length": length, "padding": lists.padding}
     options = {"keeps_last": True} if holds_history(column.name, lists, bool(given.tagged)) else {}
     return {"kind": "categories", "length": length, **options}

@@ -56,9 +56,8 @@ def detect_task(
     has_masks = has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path)))
     tagged = _find_tagged_column(sample, spec.label_name, names, given) if may_tag(spec, given) else None
     task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
-    may_be_sets = not given.reads_label_lists or given.resumed_task == MULTILABEL.name
-    if task is None and given.reads_contents and may_be_sets and len(spec.label_columns) == 1:
-        task = _detect_tag_sets(sample[spec.label_name], spec, given)
+    if task is None and not given.reads_label_lists and len(spec.label_columns) == 1:
+        task = _detect_tag_sets(sample[spec.label_name], spec)
     if has_masks:  # of the listed columns, only the images are read
         return given._replace(task=task, features=())
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
@@ -80,14 +79,13 @@ def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
     """
     if len(given.features) > 1 or given.has_row_labels or not may_tag(spec, given):
         return None
-    return TagRequest(next(iter(given.features), None), spec.label_name, TAGGING in (given.task, given.resumed_task))
+    return TagRequest(next(iter(given.features), None), spec.label_name, given.task == TAGGING)
 
 
-def _detect_tag_sets(labels: pa.ChunkedArray, spec: DataSpec, given: Selection) -> str | None:
+def _detect_tag_sets(labels: pa.ChunkedArray, spec: DataSpec) -> str | None:
     """Return the multi-label task for lists of 0 and 1, or else None. Raise DataError for entity tags without words."""
     rows = labels.drop_null().to_pylist()
-    if not given.resumed_features:
-        refuse_entity_tags(spec.label_name, rows)
+    refuse_entity_tags(spec.label_name, rows)
     is_multi_hot = measure_multi_hot(rows) > (2 if is_text(labels.type) else 1)  # "[0, 1]" may list two tags
     return MULTILABEL.name if is_multi_hot else None
 
@@ -97,7 +95,7 @@ def may_tag(spec: DataSpec, given: Selection) -> bool:
     can_tag = given.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS)
     can_tag |= names_pretrained_model(given.network)
     is_open = given.task in (None, "classification") and not given.reads_label_lists
-    return (given.task == TAGGING or (is_open and can_tag)) and given.reads_contents and len(spec.label_columns) == 1
+    return (given.task == TAGGING or (is_open and can_tag)) and len(spec.label_columns) == 1
 
 
 def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
@@ -110,7 +108,7 @@ def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
 def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
     """Return the column whose words or steps the label tags, in any supported format, or None if there is none."""
     sample = sample.filter(sample[label].is_valid())
-    is_told = TAGGING in (given.task, given.resumed_task)
+    is_told = given.task == TAGGING
     if found := _find_tagged_lists(sample, label, names, given, is_told or given.modality == "text"):
         return found
     if given.has_row_labels or given.modality not in ("", "text") or not len(sample):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -76,9 +76,7 @@ def infer_label_task(
     dtype = get_logical_type(label.type)
     if is_list(dtype):
         return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task), False
-    count = partial(source.count_rows, spec.label_columns) if given.reviews_guesses else None
-    # A resumed run may have read prices as classes.
-    family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
+    count = partial(source.count_rows, spec.label_columns)
     batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)
     sampled = label.drop_null().to_pylist() if is_number(dtype) else []
     if pa.types.is_boolean(dtype) and len(spec.label_columns) == 1:
@@ -92,12 +90,8 @@ def infer_label_task(
             seen.update(batch)
             yield batch
 
-    def are_classes(read_labels: Callable[[], set[Any]]) -> bool:
-        if given.resumed_features:
-            return given.resumed_task == "classification"
-        return holds_classes(spec.label_name, sample, columns, given.modality, read_labels)
-
-    task = infer_task(spec, dtype, read_batches(), family, count_rows=count, are_classes=are_classes)
+    are_classes = partial(holds_classes, spec.label_name, sample, columns, given.modality)
+    task = infer_task(spec, dtype, read_batches(), given.task, count_rows=count, are_classes=are_classes)
     return task, takes_classes(task.default_loss) and bool(given.has_row_labels or suggest_other_task(seen - {None}))
 
 
@@ -113,8 +107,9 @@ def add_detected_task(
     # The outputs of the user's own network decide its task.
     if not (is_open and network and source.data is not None and request_tags(spec, given) and takes_classes(loss)):
         return spec
-    resumed = given.resume(read_resumed_settings(plan))
-    sample = None if resumed.reads_label_lists else _read_texts_and_labels(source, spec, resumed)
+    if resumed := read_resumed_settings(plan):
+        return replace(spec, task=resumed.get("data.task") or spec.task)
+    sample = _read_texts_and_labels(source, spec, given)
     if sample is None:
         return spec
     given = given._replace(task=None if loss is None else "classification")

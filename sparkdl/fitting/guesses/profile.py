@@ -108,9 +108,14 @@ class ColumnProfile:
         return self.is_distinct and KEY_NAME.fullmatch(self.name) is not None
 
 
-def profile_columns(sample: pa.Table, names: Sequence[str], rows: Any, path: str = "") -> tuple[ColumnProfile, ...]:
-    """Profile the named columns of a sample of `rows`. File names are looked up beside the table at `path`."""
-    columns = [profile_column(name, sample[name], rows, path) for name in names]
+def profile_columns(
+    sample: pa.Table, names: Sequence[str], rows: Any, path: str = "", present: Mapping[str, pa.Array] | None = None
+) -> tuple[ColumnProfile, ...]:
+    """Profile the named columns of a sample of `rows`. File names are looked up beside the table at `path`.
+
+    `present` holds values of string columns, which decide their kind in place of the sample.
+    """
+    columns = [profile_column(name, sample[name], rows, path, (present or {}).get(name)) for name in names]
     columns = [replace(c, filled_rows=_count_filled_rows(sample[c.name])) for c in columns]
     if {*FILE_METADATA, "content"} <= {*rows.schema.names}:
         columns = [replace(c, holds="file metadata") if c.name in FILE_METADATA else c for c in columns]
@@ -120,7 +125,9 @@ def profile_columns(sample: pa.Table, names: Sequence[str], rows: Any, path: str
     return tuple(columns)
 
 
-def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = "") -> ColumnProfile:
+def profile_column(
+    name: str, sample: pa.ChunkedArray, rows: Any, path: str = "", present: pa.Array | None = None
+) -> ColumnProfile:
     """Profile one column. `rows` supplies only the ML attributes of vectors."""
     dtype = get_logical_type(sample.type)
     values = decode_arrow_encodings(sample.combine_chunks())
@@ -132,7 +139,7 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         pixel_scale = _measure_pixels(values) if holds == "array" and depth == 1 else None
         shape = _measure_first_value(values)
         return ColumnProfile(name, dtype, holds, shape=shape, lists=lists, pixel_scale=pixel_scale)
-    kind = _find_kind(name, sample)
+    kind = _find_kind(name, sample if present is None else pa.chunked_array([present]))
     is_discrete = _is_discrete(dtype) and kind != "text"
     distinct_values = len(values.unique()) if _is_discrete(dtype) else 0
     is_distinct = _is_discrete(dtype) and distinct_values == len(values)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from functools import cache, partial
 
@@ -109,22 +109,17 @@ def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
 
 
 def describe_arrays(
-    spec: DataSpec,
-    source: Source,
-    known: DataInfo | None,
-    network: str | None,
-    reads_tokens: bool,
-    profiles: Mapping[str, ColumnProfile],
+    spec: DataSpec, source: Source, known: DataInfo | None, network: str | None, reads_tokens: bool
 ) -> DataSpec:
     """Return `spec` with the input shape, image decoding and padding inferred for its single feature column.
 
-    The column is sampled if `profiles` has no entry for it. See `describe_lists` for the other arguments.
+    See `describe_lists` for the other arguments.
     """
     fields = source.get_fields(spec.features)
     if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
         return spec
     (field,) = fields
-    profile = cache(lambda: profiles.get(field.name) or sample_and_profile(source, field.name))
+    profile = cache(partial(sample_and_profile, source, field.name))
     measure = partial(source.measure_lengths, spec, field.name)
     described = describe_lists(spec, field.type, profile, measure, known, network, reads_tokens)
     return described or IMAGE_RULES["files"](spec, source, get_logical_type(field.type), known, get_image_side(network))

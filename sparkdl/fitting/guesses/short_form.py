@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact
@@ -25,14 +26,15 @@ from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.function_losses import is_foreign_loss
-from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_component
 from sparkdl.fitting.guesses.choice import choose
+from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.folders import open_folder, select_split
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.label_detection import request_tags
 from sparkdl.fitting.guesses.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
-from sparkdl.fitting.guesses.stored import restore_structure
+from sparkdl.fitting.guesses.stored import read_resumed_settings, restore_config, restore_structure
+from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.recipes.selection import name_network
 from sparkdl.fitting.run.display import title_network
 from sparkdl.nn import Layer, Loss
@@ -63,7 +65,7 @@ class Call(NamedTuple):
     """The arguments `data`, `net`, `spec` and `loss` of a fit after inference. Only `loss` may still be None.
 
     Attributes:
-        hints: Column hints from the sampled rows.
+        inferred: What was inferred from the data, if anything.
         decisions: The inferred settings, with their sources.
         choices: Lines that report the inferred settings to the user.
         keeps_recipe: Whether the default hyperparameters for deep networks still apply if `weights` or an optimizer
@@ -76,7 +78,7 @@ class Call(NamedTuple):
     net: Any
     spec: DataSpec
     loss: Any
-    hints: ColumnHints = NO_HINTS
+    inferred: InferredConfig | None = None
     decisions: Sequence[Decision] = ()
     choices: Sequence[str] = ()
     keeps_recipe: bool = False
@@ -89,7 +91,7 @@ class GivenArguments(NamedTuple):
 
     Attributes:
         columns: The keywords `label`, `features` and `task`, which are None if omitted.
-        read_settings: Returns the settings of the checkpoint to resume, if any.
+        checkpoints: The checkpoints to resume, whose run keeps what was inferred for it.
     """
 
     net: Any
@@ -99,7 +101,7 @@ class GivenArguments(NamedTuple):
     loss: Any
     classes: Sequence[Any] | None
     weights: Any
-    read_settings: Callable[[], Mapping[str, Any]]
+    checkpoints: CheckpointPlan | None
 
 
 def complete_call(data: Source, valid: Any, passed: GivenArguments) -> Call:
@@ -139,7 +141,7 @@ def _complete_arguments(
     data: Source, passed: GivenArguments, has_validation_set: bool, implied: Mapping[str, Any]
 ) -> Call:
     """Complete the network, the spec and the loss. `implied` holds the spec options that a folder layout implies."""
-    net, spec, keywords, exclude, loss, classes, weights, read_settings = passed
+    net, spec, keywords, exclude, loss, classes, weights, checkpoints = passed
     excluded = [] if exclude is None else list_names(exclude)
     names_features = spec is not None and (not isinstance(spec, Mapping) or "features" in spec)
     if spec is not None and names_features and not keywords and not excluded:
@@ -164,10 +166,8 @@ def _complete_arguments(
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", getattr(spec, "task", "classification"))
-    # A file of weights does not say how its lists were read.
-    given = Selection(exclude=excluded, has_split=has_validation_set, reads_contents=weights is None)
-    given = given.resume(read_settings())._replace(has_row_labels=has_row_labels)
-    return _infer_call(data, net, options, given, loss, implied)
+    given = Selection(exclude=excluded, has_split=has_validation_set, has_row_labels=has_row_labels)
+    return _infer_call(data, net, options, given, loss, implied, checkpoints)
 
 
 def _check_network(net: Any, *, has_label: bool) -> None:
@@ -214,21 +214,21 @@ def _continue_model(
 
 
 def _infer_call(
-    data: Source, net: Any, options: dict[str, Any], given: Selection, loss: Any, implied: Mapping[str, Any]
+    data: Source,
+    net: Any,
+    options: dict[str, Any],
+    given: Selection,
+    loss: Any,
+    implied: Mapping[str, Any],
+    checkpoints: CheckpointPlan | None,
 ) -> Call:
     """Infer the omitted arguments from a sample and the distinct labels. `implied` holds a folder's spec options."""
     network = None if net is None else name_network(FitSettings(net).net) or OWN_NETWORK
     arguments = _imply_options(data, network, loss, implied) | options
     may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
-    may_classify = (
-        loss is None and not may_be_module and (given.resumed_task == "classification" or not given.resumed_features)
-    )
-    if (
-        may_classify
-        and data.is_matrix
-        and arguments.get("task") in (None, "classification")
-        and is_one_hot(data.data[1])
-    ):
+    may_classify = loss is None and not may_be_module and arguments.get("task") in (None, "classification")
+    may_classify = may_classify and data.is_matrix and read_resumed_settings(checkpoints).get("loss.name") is None
+    if may_classify and is_one_hot(data.data[1]):
         arguments |= {"label": CLASS_INDEX, "task": "classification"} | options
     roles = {key: value for key, value in arguments.items() if key in ROLES}
     draft = resolve_spec({"features": [FEATURES]} | roles)
@@ -248,15 +248,8 @@ def _infer_call(
     is_matrix = data.is_matrix or (vectors and vectors.issuperset(given.features))
     width = MAX_MATRIX_WIDTH if is_matrix and not given.has_scaling else 0
     given = given._replace(max_table_width=width, finds_words=source.path is None)
-    candidates = source.open_candidates(draft, given.features, given.exclude, request_tags(draft, given))
-    if lacks_label(draft):
-        names = candidates.column_names
-        raise ConfigError(
-            f"fit needs the column to predict; got no label. Pass label=..., with one of "
-            f"{format_names(names)}.{advise_on_header((), names) if source.path else ''}"
-        )
-    with source.supervise():
-        inferred, hints = infer_config(candidates, DataConfig(draft, source.path or ""), given)
+    section = DataConfig(draft, source.path or "")
+    inferred = restore_config(checkpoints, section, given) or _infer_config(source, section, given)
     chosen = inferred.spec_arguments
     if "task" in chosen and not given.has_row_labels:  # a spec or the classes only imply classification
         arguments["task"] = chosen["task"]
@@ -266,10 +259,22 @@ def _infer_call(
     if default_loss and network == OWN_NETWORK:
         default_loss = inferred.fallback_loss or default_loss
     call = Call(source, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
-    hints = hints._replace(possible_codes=()) if "ambiguous" in arguments else hints
-    call = call._replace(hints=hints, keeps_recipe=_has_recipe(network or inferred.network))
+    inferred = replace(inferred, ambiguous=()) if "ambiguous" in arguments else inferred
+    call = call._replace(inferred=inferred, keeps_recipe=_has_recipe(network or inferred.network))
     call = _explain(call, INFERRED, options, net, loss, inferred.skipped)
     return call._replace(choices=[*call.choices, inferred.format_overrides(is_folder=bool(implied))])
+
+
+def _infer_config(source: Source, data: DataConfig, given: Selection) -> InferredConfig:
+    candidates = source.open_candidates(data.spec, given.features, given.exclude, request_tags(data.spec, given))
+    if lacks_label(data.spec):
+        names = candidates.column_names
+        raise ConfigError(
+            f"fit needs the column to predict; got no label. Pass label=..., with one of "
+            f"{format_names(names)}.{advise_on_header((), names) if source.path else ''}"
+        )
+    with source.supervise():
+        return infer_config(candidates, data, given)
 
 
 def _has_recipe(network: str | None) -> bool:

@@ -138,6 +138,7 @@ class StartingPoint:
         options: The rules that derive features, examples and losses. A resumed fit or search keeps its earlier ones.
         reading: The reading options of a resumed fit or search.
         given: The user's settings without any default, for the checkpoints.
+        inferred: The features, the task and the network that were inferred, for the checkpoints.
         stored_values: The defaults that were resolved for the checkpoint's run, if the user's settings are unchanged.
     """
 
@@ -150,6 +151,7 @@ class StartingPoint:
     options: RunOptions = field(default=RunOptions(), kw_only=True)
     reading: ReadingOptions | None = field(default=None, kw_only=True)
     given: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    inferred: Mapping[str, Any] | None = field(default=None, kw_only=True)
     stored_values: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
     @property
@@ -338,6 +340,7 @@ class StartingPoint:
             return fit_spec, run, None
         about = {
             "settings": self.settings | {RUN: self.options._asdict()},
+            "inferred": self.inferred,
             "net": net,
             "batches": batches,
             "data": info.to_json(),

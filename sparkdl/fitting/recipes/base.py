@@ -16,7 +16,6 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.defaults import components
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
@@ -159,7 +158,7 @@ class Recipe(ABC):
         """Return whether the network's inputs are known to be images before the data is opened."""
         return False
 
-    def describe_arrays(self, spec: DataSpec, source: Source, known: DataInfo | None, hints: ColumnHints) -> DataSpec:
+    def describe_arrays(self, spec: DataSpec, source: Source, known: DataInfo | None) -> DataSpec:
         """Infer the shape and decoding of an image or list column. `known` describes the data of a stored model."""
         return spec
 

@@ -16,7 +16,6 @@ from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.defaults import networks, scaling
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
@@ -72,10 +71,10 @@ class PlainRecipe(Recipe):
     def takes_images(self, spec: DataSpec) -> bool:
         return get_image_side(self.name) is not None or len(spec.shape or ()) == 3
 
-    def describe_arrays(self, spec: DataSpec, source: Source, known: DataInfo | None, hints: ColumnHints) -> DataSpec:
+    def describe_arrays(self, spec: DataSpec, source: Source, known: DataInfo | None) -> DataSpec:
         if getattr(self.net, "is_imported", False):  # the import has fixed the inputs
             return spec
-        return describe_arrays(spec, source, known, self.name, self.reads_tokens, hints.profiles)
+        return describe_arrays(spec, source, known, self.name, self.reads_tokens)
 
     def profile_inputs(self, shards: Shards, backend: Backend) -> None:
         arrays.add_profile(shards, backend)

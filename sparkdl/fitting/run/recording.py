@@ -19,7 +19,7 @@ from sparkdl.nn.imported import get_import_record
 from sparkdl.strategies import Auto
 
 UNRECORDED = object()  # an argument that the user must pass again
-HINTED = ("ambiguous", "numbers", "standardize", "min_category_count")  # what `ColumnHints.possible_codes` can change
+HINTED = ("ambiguous", "numbers", "standardize", "min_category_count")  # what `FitRequest.possible_codes` can change
 
 
 def record_call(
@@ -27,10 +27,10 @@ def record_call(
 ) -> dict[str, Any] | None:
     """Record the user's `spec` and `settings`, or return None if the fit depends on more than its arguments."""
     continues_other_run = start.checkpoint is not None and start.plan is not None and start.plan.resume != "auto"
-    if request.hints.value_counts is not None or continues_other_run:
+    if request.value_counts is not None or continues_other_run:
         return None
     info = plan.fit_spec.info
-    if set(request.hints.possible_codes) & set(info.spec.ambiguous):
+    if set(request.possible_codes) & set(info.spec.ambiguous):
         spec = replace(spec, **{name: getattr(info.spec, name) for name in HINTED})
     weights = request.weights
     # A list of layers lacks the weights of an imported network.

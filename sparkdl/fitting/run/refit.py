@@ -70,7 +70,7 @@ def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:
         resume = "never" if first.updates else "auto"
         folder = f"{checkpoints.folder.rstrip('/')}/{FOLDER}"
         checkpoints = replace(checkpoints, folder=folder, keep_best=None, resume=resume)
-    return replace(request, spec=spec, checkpoints=checkpoints, hints=request.hints._replace(statistics=statistics))
+    return replace(request, spec=spec, checkpoints=checkpoints, statistics=statistics)
 
 
 def _shorten(request: FitRequest, plan: FitPlan, first: FitPlan, share: float) -> FitPlan:

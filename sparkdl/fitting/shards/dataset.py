@@ -54,7 +54,6 @@ from sparkdl.data.text.encoders import (
     set_encoder_precision,
     set_frozen_column_device,
 )
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
 from sparkdl.fitting.defaults.columns import Inference, limit_inference
@@ -134,6 +133,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             given = _describe_given(request)
             weights = request.weights
             start = find_starting_point(request.checkpoints, weights, hyperparameters, epochs, backend, given=given)
+            start = replace(start, inferred=request.inferred.to_json() if request.inferred else None)
             decisions = explain_preparation(request, prepared)
             prepared = inherit_reading(prepared, request, start)
             inference = choose_inference(request)
@@ -161,9 +161,11 @@ def add_statistics(
     """Add to `shards.info` the statistics that are computed from the written shards, in place."""
     if start.known is not None:
         shards.info = shards.info.inherit_decisions(start.known)  # type: ignore[misc]
-    add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
+    add_target_statistics(shards, backend, start, inference.adds_statistics, request.statistics)
     mark_later_rows(shards, backend, start, inference.adds_statistics)
-    if request.encoding is None and not request.hints.is_scaled:
+    # A sample has already shown how to scale a flat array. Images are also measured for their augmentations.
+    is_scaled = request.inferred and "mean" in request.inferred.options and not request.spec.shape
+    if request.encoding is None and not is_scaled:
         request.recipe.profile_inputs(shards, backend)
 
 
@@ -309,15 +311,15 @@ def open_examples(
         encoding or start.known,
         labels=labels,
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
-        value_counts=request.hints.value_counts,
+        value_counts=request.value_counts,
     )
     if encoding is None and start.known is None:
         spec = add_pixel_ranges(spec, lambda name: IMAGE_RULES["range"](source, name))
-    shaped = spec if encoding else request.recipe.describe_arrays(spec, source, start.known, request.hints)
+    shaped = spec if encoding else request.recipe.describe_arrays(spec, source, start.known)
     if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
         shaped = IMAGE_RULES["cropping"](shaped, start.known)
     shaped = get_label_kind(shaped).add_names(shaped, labels, source.read_schema)
-    inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, request.hints)
+    inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, request.possible_codes)
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)
     decisions += [
@@ -342,10 +344,12 @@ def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
     return spec.with_valid_cutoff(choose_cutoff(spec, [(time, rows) for _, time, rows in times], kind))
 
 
-def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:
+def _infer_columns(
+    spec: DataSpec, source: Source, inference: Inference, is_new: bool, codes: Sequence[str]
+) -> DataSpec:
     spec = infer_label_unit(spec, source)
     if is_new:
-        spec = infer_columns(spec, source, inference, hints.possible_codes)
+        spec = infer_columns(spec, source, inference, codes)
     if not (inference.chooses_holdout and spec.valid_fraction):
         return spec
     share = choose_input_recipe(spec).choose_valid_fraction(spec, inference.has_monitored_metric)

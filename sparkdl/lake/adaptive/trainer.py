@@ -21,7 +21,6 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.errors import ConfigError
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.mixture import FAST_SCORES, MIXTURES, NETWORKS, choose_mixture, mix, update_scores
@@ -231,7 +230,7 @@ class AdaptiveTrainer:
             self._config,
             rows,
             overrides={"spec": spec} if spec.label_tasks else {},
-            hints=ColumnHints(value_counts=categories.get_counts(stale or ())),
+            value_counts=categories.get_counts(stale or ()),
             weights=self._config.model.weights,
             checkpoints=self._plan_checkpoints(selection, "", "refit"),
             callbacks=[self._phases.progress],

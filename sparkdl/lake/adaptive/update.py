@@ -24,7 +24,6 @@ from sparkdl.config import Config
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
-from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.lake.adaptive.mixture import widen
@@ -158,7 +157,7 @@ class Updater:
         return fit_unless_interrupted(
             self.config,
             repeat_partitions(self.rows, copies, self._make_salt(name)),
-            hints=ColumnHints(value_counts=self.counts),
+            value_counts=self.counts,
             source=SOURCE,
             checkpoints=self.plan_checkpoints(name),
             callbacks=[self.progress],

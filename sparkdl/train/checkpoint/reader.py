@@ -68,13 +68,13 @@ def read_latest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
     return None
 
 
-def read_latest_settings(files: Files, folder: str) -> dict[str, Any]:
-    """Read the flattened settings of the run in a checkpoint folder, without its tensors. Return {} if it has none."""
+def read_latest_metadata(files: Files, folder: str) -> dict[str, Any]:
+    """Read the description of the run in a checkpoint folder, without its tensors. Return {} if it has none."""
     for name in list_checkpoint_names(files, folder):
         with suppress(*DAMAGED):
             location = find_complete_folder(files, posixpath.join(folder, name), (STATE, TENSORS))
             state = read_checksummed_json(files, posixpath.join(location, STATE))
-            return dict(upgrade("checkpoint", state)["about"].get("settings", {}))
+            return dict(upgrade("checkpoint", state)["about"])
     return {}
 
 

@@ -14,6 +14,7 @@ from sparkdl.config.choices import ModelConfig
 from sparkdl.nn.losses.standardized import unwrap_loss
 from tests.support.commands import require_success
 from tests.support.defaults import patch_options
+from tests.support.earlier_checkpoints import forget_inference
 
 torch = pytest.importorskip("torch")
 
@@ -95,17 +96,15 @@ def test_a_released_run_keeps_its_tags_and_its_loss(module, labels, tmp_path, mo
     rows = pd.DataFrame({"x": X, "y": labels})
     options = {"label": "y", "checkpoints": tmp_path, "workers": 1}
     with monkeypatch.context() as patch:
-        patch_options(patch, settings.RunOptions, reads_contents=False, imports_training_step=False)
+        patch_options(patch, settings.RunOptions, imports_training_step=False)
+        patch.setattr("sparkdl.fitting.arguments.torch.modules.follow_label_names", lambda _, spec, *rest: (spec, None))
+        patch.setattr("sparkdl.api.importing.torch_arguments.is_fallback_loss", lambda loss: False)
         first = sparkdl.fit(rows, module(), epochs=1, **options)
+    forget_inference(tmp_path)
     for epochs in (2, 3):
         model = sparkdl.fit(rows, module(), epochs=epochs, **options)
         assert (model.targets, model.model.loss) == (first.targets, first.model.loss)
         assert model.history[0] == first.history[0]
-
-
-def test_earlier_defaults_sort_the_classes():
-    model = fit({"x": X, "y": NAMES * 8}, Named(), DataSpec("x", "y", defaults_version=8))
-    assert model.classes == tuple(sorted(NAMES))
 
 
 def test_a_configured_function_follows_the_names():

@@ -31,6 +31,7 @@ def rewrite_settings(folder, release):
         for key in ABSENT_SETTINGS[release]:
             stored["about"].get("settings", stored["about"]).pop(key, None)
         about = stored["about"]
+        about.pop("inferred", None)
         if about.pop("resolved", None):
             about["data"]["spec"]["defaults_version"] = VERSIONS[release]
         else:

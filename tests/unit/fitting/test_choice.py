@@ -19,7 +19,6 @@ from sparkdl.fitting.guesses import choice
 from sparkdl.fitting.guesses.features import SKIPPING_RULES
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
-from sparkdl.storage.upgrade import upgrade
 from tests.support.layouts import write_files, write_table
 
 COUNT = 60
@@ -44,7 +43,7 @@ def pad(lists, value=0, length=48, at_start=False):
 
 def infer(columns, **given):
     rows = pa.table({"y": [0, 1] * (COUNT // 2)} | columns)
-    return infer_config(open_source(rows), DataConfig(DataSpec([""], "y"), "rows.parquet"), Selection(**given))[0]
+    return infer_config(open_source(rows), DataConfig(DataSpec([""], "y"), "rows.parquet"), Selection(**given))
 
 
 NETWORKS = {
@@ -72,7 +71,6 @@ SKIPPED = {
     ),
     "it has no header and may be a row index": ({"_c0": PRICES}, {}),
     "it is a row index that pandas or R has saved": ({"index": IDS}, {}),
-    "the checkpoint was trained without it": ({"tokens": TOKENS}, {"earlier_features": ["x"]}),
 }
 
 
@@ -143,14 +141,6 @@ def test_the_content_of_lists_decides_their_kind(lists, kind):
     assert infer({"x": lists}).features == {"x": kind}
 
 
-def test_a_run_of_an_earlier_release_keeps_its_choices():
-    given = Selection().resume(upgrade("journal", {"data.revision": 2}))._asdict()
-    assert infer({"x": pad(TOKENS)}, **given).network == "mlp"
-    assert infer({"x": [[0.5] * (40 * n) for n in LENGTHS]}, **given).features["x"]["length"] == 200
-    assert infer({"x": DIGITS}, **given).options["standardize"]
-    assert list(infer({"id": IDS, "x": RECORDINGS}, **given).features) == ["id"]
-
-
 @pytest.mark.parametrize("width", [0, 100])
 def test_only_rarely_lit_pixels_share_one_scale(width):
     options = infer({"x": DIGITS}, max_table_width=width).options
@@ -181,13 +171,6 @@ def test_the_command_line_standardizes_and_splits_an_array_for_any_network():
         assert (config.network, config.options) == ("mlp", {"standardize": True, "valid_fraction": 0.15})
 
 
-def test_a_stored_run_keeps_its_features_although_more_are_usable():
-    settings = upgrade("journal", {"data.revision": 5, "data.features": ["x"]})
-    assert list(
-        infer({"x": IDS, "s": [{"u": i % 7} for i in IDS]}, **Selection().resume(settings)._asdict()).features
-    ) == ["x"]
-
-
 def test_a_named_mlp_standardizes_a_narrow_matrix():
     options = infer({"x": VECTORS}, max_table_width=100, network="mlp").options
     assert options == {"standardize": True, "valid_fraction": 0.15}
@@ -198,7 +181,7 @@ def test_only_an_id_names_numbered_images(tmp_path):
     shuffled = RNG.permutation(IDS)
     path = write_table(tmp_path / "a.csv", index=IDS, age=IDS, id=shuffled, angle=shuffled[::-1])
     data = DataConfig(DataSpec([""], "angle"), path)
-    config, _ = infer_config(open_source(open_file_dataset(path)), data, Selection(network="cnn"))
+    config = infer_config(open_source(open_file_dataset(path)), data, Selection(network="cnn"))
     assert (list(config.features), config.regression) == (["id"], True)
 
 

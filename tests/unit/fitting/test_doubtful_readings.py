@@ -10,6 +10,7 @@ import pytest
 import sparkdl
 from sparkdl.data import DataFiles
 from sparkdl.errors import DataError, SparkdlError
+from tests.support.earlier_checkpoints import forget_inference
 from tests.support.guesses.choices import StartedError, describe_choices, enter_scratch_folder, stop
 from tests.support.guesses.rules import INPUTS, texts
 from tests.support.layouts import write_photos_and_masks
@@ -116,6 +117,7 @@ def test_a_checkpoint_keeps_its_reading(name, earlier_reading):
         data, options = INPUTS[name].make(np.random.default_rng(0))
         options |= {"checkpoints": "steps", "effort": "fast"}
         model = sparkdl.fit(data, **options, **earlier_reading, **QUIET)
+        forget_inference("steps")
         info = start(data, **options)
     assert (info.classes, info.spec.tags) == (model.data.classes, model.data.spec.tags)
     assert (info.spec.features, info.spec.task_name) == (model.data.spec.features, model.data.spec.task_name)

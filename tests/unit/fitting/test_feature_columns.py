@@ -33,7 +33,7 @@ SMALL = {"name": "mlp", "hidden": [4]}
 
 def infer(columns, **given):
     rows = pa.table({"y": np.resize(Y, len(next(iter(columns.values()))))} | columns)
-    return infer_config(open_source(rows), DataConfig(DataSpec([""], "y")), Selection(**given))[0]
+    return infer_config(open_source(rows), DataConfig(DataSpec([""], "y")), Selection(**given))
 
 
 def fit(columns, net=SMALL, **options):
@@ -60,7 +60,7 @@ def read_settings(error):
 def test_a_row_id_is_no_feature_unless_it_is_listed(name, values, is_id):
     columns = {name: list(values), "x": np.resize(X, len(values))}
     assert (name in infer(columns).features) != is_id
-    for given in ({"features": [name, "x"]}, {"declared": [name]}, {"stored_features": [name, "x"]}):
+    for given in ({"features": [name, "x"]}, {"declared": [name]}):
         assert name in infer(columns, **given).features
 
 
@@ -90,14 +90,13 @@ def test_a_column_without_a_kind_must_be_excluded(values):
     with pytest.raises(DataError, match=r'exclude=\["c"\]'):
         infer({"c": values, "x": X})
     assert list(infer({"c": values, "x": X}, exclude=["c"]).features) == ["x"]
-    assert list(infer({"c": values, "x": X}, stored_features=["x"]).features) == ["x"]
 
 
 @pytest.mark.parametrize(("name", "values"), [("label", Y > 0), ("images", [["a.png"]] * ROWS)], ids=["kto", "media"])
 def test_ratings_and_media_beside_chats_must_be_excluded(name, values):
     def infer_chats(columns, **given):
         data = DataConfig(DataSpec([""], None, task="generation"))
-        return infer_config(open_source(pa.table(columns)), data, Selection(task="generation", **given))[0]
+        return infer_config(open_source(pa.table(columns)), data, Selection(task="generation", **given))
 
     with pytest.raises(DataError, match=f"--exclude {name}"):
         infer_chats({"messages": CHATS, name: values})
@@ -109,11 +108,11 @@ def test_paths_beside_other_columns_are_images(tmp_path):
     (tmp_path / "0.png").touch()
     columns = {"file": [str(tmp_path / f"{i}.png") for i in range(ROWS)], "x": X}
     assert infer(columns).features["file"]["kind"] == "image"
-    assert infer(columns, stored_features=["file", "x"]).features["file"]["kind"] == "category"
 
 
 def test_ambiguous_dates_need_the_format_that_the_error_offers():
-    columns = {"d": ["unknown", *DAYS.strftime("%d/%m/%Y")[1:]]}
+    days = DAYS + pd.to_timedelta(np.arange(ROWS) % 11, "D")
+    columns = {"d": ["unknown", *days.strftime("%d/%m/%Y")[1:]]}
     with pytest.raises(DataError, match="ambiguous") as error:
         fit(columns)
     day_first, _ = read_settings(error)

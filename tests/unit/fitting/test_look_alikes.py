@@ -7,12 +7,9 @@ import pytest
 
 import sparkdl
 from sparkdl.__main__ import main
-from sparkdl.config.settings import RunOptions
-from sparkdl.data.reading import ReadingOptions
 from sparkdl.fitting.guesses.probes import probe_readings
-from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.ml import NeuralNetworkRegressor
-from tests.support.defaults import patch_options
+from tests.support.earlier_checkpoints import forget_inference
 from tests.support.guesses.choices import describe_choices
 from tests.support.guesses.rules import INPUTS
 from tests.support.layouts import write_files
@@ -76,17 +73,20 @@ def test_spark_and_the_estimators_check_the_guesses(spark):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [AMOUNTS, SERVICES, PAIRS, BASKETS])
-def test_a_run_and_a_model_keep_a_guess_that_was_not_reviewed(name, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "guess"),
+    [
+        (AMOUNTS, {"spec": {"columns": {"x": {"kind": "categories", "length": 12, "padding": 0}}}}),
+        (SERVICES, {"task": "regression"}),
+        (PAIRS, {"task": "multilabel"}),
+        (BASKETS, {"task": "tagging"}),
+    ],
+)
+def test_a_run_and_a_model_keep_a_guess_that_was_not_reviewed(name, guess, tmp_path):
     rows = make_rows(name)
-    stored = {"data.features": ["x"], "data.task": "tagging" if name == BASKETS else None}
-    with pytest.MonkeyPatch.context() as patch:
-        patch_options(patch, RunOptions, guesses_features=False, reviews_guesses=False)
-        patch_options(patch, ReadingOptions, reviews_guesses=False)
-        resume = Selection.resume
-        patch.setattr(Selection, "resume", lambda self, _: resume(self, stored))
-        earlier = fit(rows, checkpoints=tmp_path / "steps")
-        earlier.save(tmp_path / "earlier")
+    earlier = fit(rows, checkpoints=tmp_path / "steps", **guess)
+    earlier.save(tmp_path / "earlier")
+    forget_inference(tmp_path / "steps")
     assert summarize(earlier) != summarize(fit(rows))
     resumed = fit(rows, epochs=2, checkpoints=tmp_path / "steps")
     assert (summarize(resumed), len(resumed.history)) == (summarize(earlier), 2)

@@ -28,7 +28,7 @@ def follow_label_names(
         ConfigError: If the data has a label outside `names`, and sorting its labels would move one of the module's
             classes to a different output.
     """
-    if spec.tags or not spec.reading.follows_modules:
+    if spec.tags:
         return spec, None
     tagged = resolve_multilabel_target(data, spec, loss)[0]
     found = set(map(str, tagged.tags))
