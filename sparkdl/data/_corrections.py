@@ -23,7 +23,7 @@ class Corrections:
         label_formats: Formats in which ambiguous text labels are read, in the data and in separate validation data.
         has_varied_rows: Whether the features vary so much that identical rows must be true duplicates, not chance
             matches.
-        row_ids: Features that only identify rows. They are ignored when duplicates are detected.
+        row_ids: Features, or positions in an array, that only identify rows. The search for duplicates ignores them.
     """
 
     missing_labels: tuple[str, ...] = ()

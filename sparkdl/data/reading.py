@@ -54,6 +54,7 @@ class ReadingOptions(NamedTuple):
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
         groups_copies: Whether true duplicates in a table stay on one side of the validation split.
+        recognizes_copies: Whether duplicates are also found beside an unnamed counter, and among few numeric columns.
         applies_decoder: Whether `predict` applies the decoder of a custom task, as `transform` does.
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
         cleans_tables: Whether rows of units and totals are skipped, and codes and thousands in files are recognized.
@@ -88,6 +89,7 @@ class ReadingOptions(NamedTuple):
     skips_padding: bool = True
     balances_tokens: bool = True
     groups_copies: bool = True
+    recognizes_copies: bool = True
     applies_decoder: bool = True
     splits_by_prompt: bool = True
     cleans_tables: bool = True

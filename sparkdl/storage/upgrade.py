@@ -71,6 +71,7 @@ LATER_READING = (
     "cleans_tables",
     "crops_arrays",
     "groups_copies",
+    "recognizes_copies",
     "skips_unused_parameters",
     "splits_by_prompt",
 )

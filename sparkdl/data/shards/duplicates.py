@@ -12,10 +12,9 @@ from sparkdl.data.label_kinds.base import to_fixed_binary
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
+from sparkdl.data.stats.copies import MAX_COPIES
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
 from sparkdl.data.vision.payloads import PayloadDecoder
-
-MAX_COPIES = 20  # more equal rows suggest a table of few levels, which needs them on both sides
 
 
 class OccurrenceCounter:
@@ -109,7 +108,7 @@ class DuplicateRowTrainValidSplitter:
             return False
         is_copy: Array = (earlier > 0) & (earlier < MAX_COPIES)
         self.stats._copies.grouped += int(is_copy.sum())
-        self.stats._copies.add(self._packing, batch_to_columns(rows)["x"], hash_copies(h, earlier))
+        self.stats._copies.add(self._packing, batch_to_columns(rows)["x"], rows.column("y"), hash_copies(h, earlier))
         return is_copy
 
     def _sample(self, rows: pa.RecordBatch, priorities: Array, is_training: Array) -> None:

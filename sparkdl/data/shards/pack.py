@@ -361,8 +361,9 @@ class _ShardFormatConverter:
             if table := self.features.table:
                 others = select_identifying_bytes(table, x[:, 0].view(build_record_dtype(table)), ids)
             else:
-                others = x.compress([name not in ids for name in self.features.columns], axis=1).view(np.uint8)
-            group = _compute_row_hashes([], hash_rows(others), None if is_label_unused else label, w)
+                positions = map(self.features.columns.index if self.features.kind == "scalars" else int, ids)
+                others = np.ascontiguousarray(np.delete(to_numeric_array(self.features, x), list(positions), axis=1))
+            group = _compute_row_hashes([], hash_rows(others.view(np.uint8)), None if is_label_unused else label, w)
             h = combine_key_and_content_hashes(group, h)
         if self._is_validation is not None:
             valid = np.full(len(x), self._is_validation)

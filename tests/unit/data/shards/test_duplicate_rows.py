@@ -127,6 +127,43 @@ def test_copies_stay_together_in_arrays_and_beside_a_listed_id(row_id: str | Non
     assert (is_whole and info.valid_rows != 50) == (levels == 1000)
 
 
+SMALL = {"name": "mlp", "hidden": [4]}
+
+
+def keeps_copies_together(x: np.ndarray, y: np.ndarray, copies: int, *, is_table: bool = False) -> bool:
+    """Return whether the training rows' count and sum of the integer labels y are those of whole groups of copies."""
+    options: Any = {
+        "epochs": 1,
+        "workers": 1,
+        "batch_size": 512,
+        "spec": {"valid_fraction": 0.25, "task": "regression"},
+    }
+    if is_table:
+        columns = {f"x{i}": each.astype(int) if (each % 1 == 0).all() else each for i, each in enumerate(x.T)}
+        info = fit(pa.table(columns | {"y": y}), SMALL, label="y", features=list(columns), **options).data
+    else:
+        info = fit((x, y), SMALL, **options).data
+    assert info.target_scale is not None
+    is_whole = info.train_rows % copies == 0 and round(info.target_scale[0][0] * info.train_rows) % copies == 0
+    return is_whole and info.valid_rows != len(y) / 4
+
+
+@pytest.mark.parametrize(
+    ("width", "position", "is_table"), [(8, 3, False), (40, 0, False), (40, 40, False), (3, 1, True)]
+)
+def test_a_counter_is_recognized_by_its_values(width: int, position: int, is_table: bool) -> None:
+    x = np.insert(
+        np.tile(np.random.default_rng(0).normal(size=(50, width)), (7, 1)), position, np.arange(350) + 1000, 1
+    )
+    assert keeps_copies_together(x, np.arange(350) % 50, 7, is_table=is_table)
+
+
+@pytest.mark.parametrize(("examples", "width"), [(200, 2), (40, 2), (200, 1)])
+def test_copies_of_two_measurements_are_no_levels(examples: int, width: int) -> None:
+    x = np.tile(np.random.default_rng(0).normal(size=(examples, width)), (8, 1))
+    assert keeps_copies_together(x, np.arange(len(x)) % examples, 8) == (width == 2)
+
+
 def test_the_first_rows_do_not_decide_the_split() -> None:
     x = np.vstack([np.zeros((3000, 3)), np.tile(np.random.default_rng(0).integers(0, 1000, (3000, 3)), (3, 1))])
     rows = pa.table({"a": x[:, 0], "b": x[:, 1], "c": x[:, 2], "y": x[:, 0] % 2})
