@@ -188,7 +188,7 @@ def _find_main_input(
         reason = f"{given.network or given.task or 'the network'} reads only images"
         return None, {column.name: reason for column in columns if column.name not in images}
     if given.task == GENERATION:
-        prompts = _find_prompts(columns, label)
+        prompts = find_prompts(columns, label)
         reason = f"the model reads {format_names(prompts)}"
         unread = [column for column in columns if column.name not in prompts]
         _check_columns_beside_chats(unread, given)
@@ -320,7 +320,7 @@ def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given:
     return sorted(columns, key=lambda column: order.index(column.name))
 
 
-def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
+def find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
     """Return a language model's column of prompts or chats, followed by its system, context and history columns."""
     names = {column.name.lower(): column.name for column in columns}
     if {"chosen", "rejected"} <= {re.split("[._]", name)[0] for name in (*names, label.lower())}:
