@@ -17,6 +17,7 @@ from sparkdl.data._corrections import Corrections
 from sparkdl.data.io.arrow import (
     get_logical_type,
     is_binary_type,
+    is_list,
     is_ml_vector_type,
     is_number,
     is_spark_image_type,
@@ -202,7 +203,8 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
     is_image = len(kinds) == 1 and (holds_image_files(kind) or is_spark_image_type(kind))  # which are decoded alike
-    if spec.image == "encoded" and not is_image:
+    is_decoded = not _has_targets(spec) and spec.crop_fraction in (None, 1) and is_list(kind)  # an array of pixels
+    if spec.image == "encoded" and not (is_image or is_decoded):
         raise build_type_error(spec.features[0], schema, "encoded images must be one column of bytes or paths")
     if spec.image == "spark" and not (is_image and (is_spark_image_type(kind) or not _has_targets(spec))):
         raise build_type_error(
@@ -222,7 +224,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         return _choose_tabular_storage(declare_integer_categories(spec, schema), kinds)
     if all(map(is_number, kinds)):
         return _choose_scalar_column_storage(spec, kinds)
-    if spec.image != "none":
+    if spec.image != "none" and is_image:
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
         field = replace(field, crop_fraction=spec.crop_fraction or 1.0, reduces_jpegs=spec.reading.reduces_jpegs)
