@@ -26,7 +26,7 @@ PACKAGE = Path(errors.__file__).parent
 API = tomllib.loads(Path(__file__).with_name("api.toml").read_text(encoding="utf-8"))
 SECTION = re.compile(r"(?m)^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?):\n((?:    .*\n|\n(?=    ))+)")
 EXCEPTIONS = {name: getattr(errors, name).exit_code for name in errors.__all__}
-WITH_UNLISTED_BASE = ("Registry",)  # classes whose inherited methods no other entry documents
+WITH_UNLISTED_BASE = ("Registry", "TrainedModel")  # classes whose inherited methods no other entry documents
 WARNINGS = {"inform": "information", "question": "choice"}  # the category that each function gives
 
 
@@ -118,7 +118,7 @@ def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator
                 elif inspect.isclass(obj) or inspect.isfunction(obj):
                     yield f".. auto{'class' if inspect.isclass(obj) else 'function'}:: {module}.{name}"
                     if name in WITH_UNLISTED_BASE:
-                        yield "   :inherited-members:"
+                        yield "   :inherited-members:\n   :no-show-inheritance:"
                 else:
                     yield f".. py:data:: {module}.{name}"
         yield "```"

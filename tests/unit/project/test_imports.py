@@ -151,7 +151,7 @@ ENTRY_POINTS_OF_APPS = {
     "sparkdl/config/sections.py": {"forecasting", "recommendation"},  # for type checkers only
     "sparkdl/ml/_forecaster.py": {"forecasting"},
     "sparkdl/ml/_recommender.py": {"recommendation"},
-    "sparkdl/api/model.py": {"recommendation"},  # for type checkers only
+    "sparkdl/api/model_methods/histories.py": {"recommendation"},  # for type checkers only
 }
 REGISTRIES = {
     "sparkdl/api/registries.py",
