@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -36,8 +37,7 @@ from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.train.checkpoint.model_io import ModelState, deserialize_model_files, load_model, serialize_model_files
 
-if TYPE_CHECKING:
-    pass
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self, cast
 
 import numpy as np
 
@@ -14,10 +14,7 @@ from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import (
-    set_encoder_device,
-    set_encoder_precision,
-)
+from sparkdl.data.text.encoders import set_encoder_device, set_encoder_precision
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Model
@@ -26,9 +23,6 @@ from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import History, Metric
 from sparkdl.train.profiling.profile import Profile
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True, eq=False, repr=False)
