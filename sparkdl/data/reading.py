@@ -28,10 +28,7 @@ class ReadingOptions(NamedTuple):
         adapts_encodings: Whether bins adapt to the values, times get a trend, and rare categories count as unseen.
         embeds_identifiers: Whether integers that are named like identifiers are categories.
         checks_grouped_split: Whether a split by `data.key` must leave groups on both sides.
-        max_irregular_classes: Maximum number of classes for numeric labels that are not numbered from 0 or 1.
         normalizes_images: Whether images are decoded with their orientation and transparency.
-        checks_labels: Whether missing-value markers are excluded from the classes, and mostly unique labels are
-            rejected.
         stratifies_split: Whether rare classes and duplicates are moved between the sides of the validation split.
         summarizes_labels: Whether the label frequencies determine the hyperparameters, metrics and initial bias.
         transforms_targets: Whether targets with heavy tails are scaled robustly.
@@ -41,16 +38,11 @@ class ReadingOptions(NamedTuple):
         reduces_jpegs: Whether a JPEG file with at least twice the needed resolution is decoded at a reduced size.
         hashes_sources: Whether the validation split hashes the image files instead of the resized pixels.
         weighs_statistics: Whether sample weights count in the scaling and the bins of numbers and targets.
-        splits_amounts: Whether strings with several units are also read as a number and the text around that number.
-        forgives_guesses: Whether a string that cannot be parsed as its column's inferred kind is missing instead of
-            invalid.
         preserves_images: Whether images of more than 8 bits share one pixel range, the palettes and edges of masks are
             checked, and images are not cropped for regression.
         crops_after_resizing: Whether a whole image is resized before its center is cropped, as in torchvision.
             Resizing only the center is faster.
-        detects_text: Whether columns of free text and of sparse vectors are detected.
         caps_holdout: Whether the default validation share shrinks on large data.
-        finds_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
         groups_copies: Whether true duplicates in a table stay on one side of the validation split.
@@ -68,9 +60,7 @@ class ReadingOptions(NamedTuple):
     adapts_encodings: bool = True
     embeds_identifiers: bool = True
     checks_grouped_split: bool = True
-    max_irregular_classes: int = 20
     normalizes_images: bool = True
-    checks_labels: bool = True
     stratifies_split: bool = True
     summarizes_labels: bool = True
     transforms_targets: bool = True
@@ -79,13 +69,9 @@ class ReadingOptions(NamedTuple):
     reduces_jpegs: bool = True
     hashes_sources: bool = True
     weighs_statistics: bool = True
-    splits_amounts: bool = True
-    forgives_guesses: bool = True
     preserves_images: bool = True
     crops_after_resizing: bool = False
-    detects_text: bool = True
     caps_holdout: bool = True
-    finds_numbers: bool = True
     skips_padding: bool = True
     balances_tokens: bool = True
     groups_copies: bool = True

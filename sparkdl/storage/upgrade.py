@@ -57,11 +57,11 @@ FIRST_KINDS = frozenset({
 LATER_TASKS = {"segmentation": set[str](), "tagging": {"preserves_images"}, "generation": {"preserves_images"}}
 # The `ReadingOptions` that each version of the defaults switched on.
 READING_SINCE = {
-    2: ("adapts_encodings", "embeds_identifiers", "checks_grouped_split", "detects_text"),
-    3: ("normalizes_images", "checks_labels", "stratifies_split", "summarizes_labels", "transforms_targets"),
+    2: ("adapts_encodings", "embeds_identifiers", "checks_grouped_split"),
+    3: ("normalizes_images", "stratifies_split", "summarizes_labels", "transforms_targets"),
     6: ("embeds_rare_codes",),
     7: ("counts_distinct_ids", "caps_holdout"),
-    8: ("reduces_jpegs", "hashes_sources", "weighs_statistics", "splits_amounts", "forgives_guesses", "finds_numbers"),
+    8: ("reduces_jpegs", "hashes_sources", "weighs_statistics"),
     9: ("preserves_images", "skips_padding"),
     10: ("balances_tokens",),
 }
@@ -76,7 +76,10 @@ LATER_READING = (
     "splits_by_prompt",
 )
 # The options of 0.10.0 and earlier that only repeated a guess. A run now stores what it has decided.
-DROPPED_OPTIONS = frozenset({"follows_modules", "guesses_features", "reads_contents", "reviews_guesses"})
+DROPPED_OPTIONS = frozenset({
+    "checks_labels", "detects_text", "finds_numbers", "follows_modules", "forgives_guesses", "guesses_features",
+    "max_irregular_classes", "reads_contents", "reviews_guesses", "splits_amounts",
+})  # fmt: skip
 # The keys of [data], and of its columns by kind, that the inference of the features may have set.
 INFERRED_KEYS = ("mean", "pad", "standardize", "std", "valid_fraction")
 INFERRED_KINDS = {
@@ -155,7 +158,7 @@ def convert_defaults_version(version: int | None) -> dict[str, Any]:
     options: dict[str, Any] = {
         name: False for since in READING_SINCE if since > version for name in READING_SINCE[since]
     }
-    return options | {"max_irregular_classes": 100} if version == 1 else options
+    return options
 
 
 def warn_of_obsolete_keys(spec: Any) -> None:
@@ -363,6 +366,8 @@ def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
     if "run" not in settings:
         reading = _list_stored_reading(settings.pop("data.defaults_version", 1))
         settings["data.reading"] = reading | {"hides_rare_values": False}
+        if not reading.get("embeds_identifiers", True):  # the first release guessed no kinds
+            settings["data.decided"] = {"kinds": [], "ambiguous": [], "lenient": [], "is_table": False}
     return _upgrade_settings(settings)
 
 

@@ -50,6 +50,7 @@ from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.arguments.settings import Build
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
 from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point
 from sparkdl.fitting.run.verdict import allow_for_selection
 from sparkdl.fitting.shards.dataset import choose_inference
@@ -64,6 +65,7 @@ from sparkdl.storage.location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
 from sparkdl.tasks.history_spec import HistorySpec
+from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train import History
 from sparkdl.train.callbacks.monitor import MonitorMode, require_known_direction
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
@@ -93,6 +95,7 @@ INFERENCE_KEYS = {
     f"data.{name}": name for name in ("infers_kinds", "marks_ambiguous", "reads_units", "adds_statistics")
 }
 FOLLOWS_FIT = "tune.follows_fit"  # likewise
+COLUMNS = "data.decided"
 
 
 def search(
@@ -288,7 +291,11 @@ def run_search(
         reading = ReadingOptions(**saved["data.reading"]) if saved else None
         start = replace(start, options=get_run_options(saved), reading=reading)
         inference = _choose_shared_inference(request, tune, start, saved)
-        shard_cache = stack.enter_context(ShardCache(request, start, inference, tune.workers, master))
+        varies_data = any(key.partition(".")[0] in ("data", *HISTORY_TASKS) for key in tune.space.distributions)
+        shard_cache = ShardCache(request, start, inference, tune.workers, master, shares_columns=not varies_data)
+        stack.enter_context(shard_cache)
+        if saved.get(COLUMNS) and not varies_data:
+            shard_cache.columns = Columns.from_json(saved[COLUMNS])
         patterns = (freeze,) if isinstance(freeze, str) else tuple(freeze)
         follows_fit = saved.get(FOLLOWS_FIT, not saved)
         trials = TrialFactory(settings, tune, shard_cache, start, free, patterns, follows_fit=follows_fit)
@@ -392,6 +399,8 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         **{key: getattr(trial_factory.shard_cache.inference, name) for key, name in INFERENCE_KEYS.items()},
         FOLLOWS_FIT: trial_factory.follows_fit,
     }
+    if (columns := trial_factory.shard_cache.columns) is not None:
+        rest[COLUMNS] = columns.to_json()
     limits = {f"tune.{name}": limit for name, limit in trial_factory._limits.limits.items()}
     return trial_factory.settings.to_json() | sampler | space | rest | limits
 

@@ -14,6 +14,7 @@ from sparkdl.data import Placement
 from sparkdl.data.spec import DataSpec
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.shards.dataset import add_statistics, open_examples
 from sparkdl.strategies.copies import drop_needless_spreading
@@ -39,13 +40,26 @@ class ShardCache(AbstractContextManager["ShardCache"]):
         inference: What new models infer from the data.
         workers: Number of workers per trial.
         master: The local backend, "threads" or "processes".
+        shares_columns: Whether all trials have the same [data] section, so that their columns are decided once.
+
+    Attributes:
+        columns: Those decisions, once they are made or restored.
     """
 
     def __init__(
-        self, request: FitRequest, start: StartingPoint, inference: Inference, workers: int, master: Master
+        self,
+        request: FitRequest,
+        start: StartingPoint,
+        inference: Inference,
+        workers: int,
+        master: Master,
+        *,
+        shares_columns: bool,
     ) -> None:
         self.request = request
         self.inference = inference
+        self.columns: Columns | None = None
+        self._shares_columns = shares_columns
         self._start = start
         self._workers = workers
         self._master = master
@@ -69,7 +83,9 @@ class ShardCache(AbstractContextManager["ShardCache"]):
             for key, cached in self._cache:
                 if key == cache_key:
                     return cached
-            source, final = open_examples(self.request, spec, self._start, self.inference, self._stack, [])
+            opened = open_examples(self.request, spec, self._start, self.inference, self._stack, [], self.columns)
+            source, final, columns = opened
+            self.columns = columns if self._shares_columns else None
             backend = create_backend(source, self._workers, self._master)
             shards = self._stack.enter_context(source.write_shards(final, ranks, broadcast))
             add_statistics(self.request, shards, backend, self._start, self.inference)

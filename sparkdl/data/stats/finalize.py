@@ -282,7 +282,7 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
-    if spec.reading.checks_labels and spec.handle_invalid == "skip":
+    if spec.handle_invalid == "skip":
         return tuple(markers)
     has_gaps = stats.table is not None and any(stats.table.missing.values())
     counts = stats.labels or {}
@@ -290,7 +290,7 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     if markers == ["NA"] and spec.reading.cleans_tables and not may_be_class and is_na_missing(counts, has_gaps):
         inform(log, 'skipping the rows whose label is "NA". If it is a class, list %r in data.text', spec.label)
         return tuple(markers)
-    if markers and (known is None or known.grows) and spec.reading.checks_labels:
+    if markers and (known is None or known.grows):
         raise DataError(
             f"column {spec.label!r} must have a class in each row; got the missing-value marker "
             f'{" and ".join(map(repr, markers))}. To drop such rows, pass spec={{"handle_invalid": "skip"}} or --set '

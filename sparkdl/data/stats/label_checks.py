@@ -24,13 +24,13 @@ def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> Non
         return
     labels = sorted(rows_per_label)
     start = f"column {spec.label!r} has {len(labels):,} different values"
-    is_many = len(labels) > spec.reading.max_irregular_classes
+    is_many = len(labels) > MAX_IRREGULAR_CLASSES
     if is_many and any(isinstance(label, float) and not label.is_integer() for label in labels):
         raise DataError(
             f'{start}, with fractions, and each would be a class. For regression, use a loss such as "mse". For '
             "classification, convert the labels to strings."
         )
-    if not spec.declares_classification and spec.reading.checks_labels and (other := suggest_other_task(labels)):
+    if not spec.declares_classification and (other := suggest_other_task(labels)):
         raise DataError(f'{start}, and each would be a class. {other}. For classes, set data.task = "classification".')
     single = [label for label in labels if rows_per_label[label] == 1]
     if isinstance(labels[0], str) and len(single) > MAX_IRREGULAR_CLASSES:
@@ -38,7 +38,7 @@ def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> Non
             f"{start} ({len(single):,} with one row). One row, as for {single[0][:80]!r}, is too few to learn a class: "
             "check data.label, or merge rare classes. If they are class names, list the column in data.text."
         )
-        if 2 * len(single) > sum(rows_per_label.values()) and spec.reading.checks_labels:
+        if 2 * len(single) > sum(rows_per_label.values()):
             raise DataError(message)
         inform(log, "%s", message)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import pyarrow as pa
@@ -16,10 +16,10 @@ import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform, question
 from sparkdl._base.sources import SettingSource
-from sparkdl.data import Category, Number, SparseVector, Time
+from sparkdl.data import Category, Number, SparseVector, Text, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.periods import find_period_starts, get_period
-from sparkdl.data.io.values import DECIMAL_COMMA, SERIAL, TIME_FORMATS
+from sparkdl.data.io.values import SERIAL, TIME_FORMATS
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
@@ -31,19 +31,18 @@ from sparkdl.data.tabular.string_columns import (
     check_clocks,
     choose_amounts,
     choose_kind,
-    choose_unit,
     has_ambiguous_commas,
     holds_numeric_codes,
     holds_padded_integers,
     list_number_warnings,
-    may_hold_numbers_or_times,
 )
 from sparkdl.data.tabular.warnings import DATE_NAME
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
+from sparkdl.data.text.detection import are_titles, detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
-from sparkdl.fitting.guesses.profile import DENSITY_ROWS, measure_word_vectors
+from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors
 
 log = logging.getLogger(__name__)
 
@@ -52,24 +51,12 @@ SERIAL_DATES = (25_569, 60_000)  # 1970 to 2064, as spreadsheets count days
 INFERRED = SettingSource("inferred from the rows", __name__)
 
 
-class ColumnSample(NamedTuple):
-    """What the guesses of column kinds know about the features.
+class _Guess(NamedTuple):
+    """A column's kind, or None for that of its type, and whether it belongs in `ambiguous` and in `lenient`."""
 
-    Attributes:
-        fields: The Arrow fields of the features.
-        values: The first values of the strings, of the long vectors, and of the numbers named like ids or dates.
-        attributes: The ML attributes of those vectors.
-        formats: The value format that the reader of a text file has found for each column.
-        units: The unit, or "", of each string column that may hold numbers or times.
-        findings: The formats that parse all rows of those columns.
-    """
-
-    fields: Sequence[pa.Field]
-    values: Mapping[str, pa.Array]
-    attributes: Mapping[str, Mapping[str, Any]]
-    formats: Mapping[str, str]
-    units: Mapping[str, str]
-    findings: Mapping[str, Findings]
+    kind: Kind | None = None
+    is_ambiguous: bool = False
+    is_lenient: bool = False
 
 
 def declares_array(spec: DataSpec) -> bool:
@@ -77,137 +64,150 @@ def declares_array(spec: DataSpec) -> bool:
     return bool(spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none")
 
 
-def list_open_fields(spec: DataSpec, fields: Sequence[pa.Field]) -> list[pa.Field] | None:
-    """List the features whose column kind may be inferred, or return None if the features must stay one array."""
-    fields = [field for field in fields if field.name not in (*spec.columns, *spec.text)]
-    return None if declares_array(spec) or (spec.standardize and not _are_all_numbers(spec, fields)) else fields
+def takes_guesses(spec: DataSpec, fields: Sequence[pa.Field]) -> bool:
+    """Return whether the kinds of the features may be guessed, or whether the features must stay one array."""
+    return not declares_array(spec) and (not spec.standardize or _are_all_numbers(spec, fields))
 
 
 def _are_all_numbers(spec: DataSpec, fields: Sequence[pa.Field]) -> bool:
-    return len(fields) == len(spec.features) and all(is_number(get_logical_type(f.type)) for f in fields)
+    is_plain = len(fields) == len(spec.features) and not spec.columns and {*spec.text}.isdisjoint(spec.features)
+    return is_plain and all(is_number(get_logical_type(field.type)) for field in fields)
 
 
-def list_strings_and_ids(fields: Sequence[pa.Field]) -> tuple[list[str], list[str]]:
-    """List the string columns that are not categorical, and the float columns that are named like ids."""
-    strings = [f.name for f in fields if is_text(get_logical_type(f.type)) and not pa.types.is_dictionary(f.type)]
-    return strings, [f.name for f in fields if pa.types.is_floating(f.type) and IDENTIFIER_NAME.search(f.name)]
+def holds_plain_strings(field: pa.Field, spec: DataSpec) -> bool:
+    """Return whether a column holds strings that neither its type nor `data.text` marks as categories."""
+    is_marked = pa.types.is_dictionary(field.type) or field.name in spec.text
+    return is_text(get_logical_type(field.type)) and not is_marked
 
 
-def list_numeric_dates(fields: Sequence[pa.Field]) -> list[str]:
-    """List the numeric columns that are named like dates, unlike the amount "sales_to_date"."""
-    names = (field.name for field in fields if is_number(field.type) and DATE_NAME.search(field.name))
-    return [name for name in names if not re.search(r"(?i).to[ _-]?date", name)]
+def may_hold_float_ids(field: pa.Field) -> bool:
+    """Return whether a column of floats is named like ids."""
+    return bool(pa.types.is_floating(field.type) and IDENTIFIER_NAME.search(field.name))
 
 
-def choose_units(strings: Mapping[str, pa.Array], missing: Sequence[str], reads_units: bool) -> dict[str, str]:
-    """Return the unit, or "", of each sampled string column that may hold numbers or times."""
-    plain = {name: "" for name in strings if may_hold_numbers_or_times(name, strings[name], missing)}
-    others = [name for name in strings if reads_units and name not in plain]
-    return plain | {name: unit for name in others if (unit := choose_unit(name, strings[name], missing))}
+def may_hold_serial_dates(field: pa.Field) -> bool:
+    """Return whether a numeric column is named like dates, unlike the amount "sales_to_date"."""
+    is_named = DATE_NAME.search(field.name) and not re.search(r"(?i).to[ _-]?date", field.name)
+    return bool(is_number(field.type) and is_named)
 
 
-def infer_column_kinds(
-    spec: DataSpec, sample: ColumnSample, inference: Inference, possible_codes: Collection[str]
-) -> DataSpec:
-    """Return `spec` with column kinds inferred from sampled values, where a column's type alone would mislead.
+def decide(spec: DataSpec, columns: Sequence[ColumnProfile], inference: Inference) -> Columns:
+    """Decide the kinds of a new model's features where a column's type alone would mislead. No rows are read.
 
-    For example, a float column of ids becomes categorical. This applies to a new tabular network. If
-    `inference.marks_ambiguous` is true, the columns with a guessed kind and the columns in `possible_codes` are added
-    to `DataSpec.ambiguous`.
+    For example, a float column of ids becomes categorical, and strings of amounts become numbers. `columns` is the
+    result of `describe`.
+
+    Raises:
+        DataError: If a column has two plausible readings, or one that the network needs declared.
     """
-    if (fields := list_open_fields(spec, sample.fields)) is None:
-        return spec
-    marks_ambiguous = inference.marks_ambiguous
-    if inference.reads_units and not spec.standardize:
-        periods = {f.name: _describe_periods(get_period(f)) for f in fields if get_period(f)}
-        spec = replace(spec, columns={**spec.columns, **periods})
-        fields = [f for f in fields if f.name not in periods]
-    is_numeric = _are_all_numbers(spec, fields)
-    strings, floats = list_strings_and_ids(fields)
-    kinds: dict[str, Kind] = {name: Category() for name in floats if _holds_whole_numbers(sample.values[name])}
-    for name in list_numeric_dates(fields) if spec.reading.cleans_tables else ():
-        days = sample.values[name].cast(pa.float64()).to_numpy(zero_copy_only=False)
-        days = days[~np.isnan(days)]
-        if len(days) and np.array_equal(days, days.clip(*SERIAL_DATES)):
-            kinds[name] = Time(DEFAULT_PARTS[0 if (days % 1).any() else 1], format=SERIAL)
-    guessed = set(kinds)
-    if marks_ambiguous:
-        guessed.update(f.name for f in fields if f.name in possible_codes)
-    if marks_ambiguous and inference.embeds_integers:
-        guessed.update(f.name for f in fields if pa.types.is_integer(f.type))
-    if is_numeric and spec.numbers is None and (guessed or any(map(holds_integer_categories, fields))):
-        # `numbers` makes the features a table instead of an array, and standardizes the other columns.
-        spec = replace(spec, numbers=Number(), standardize=False)
-        guessed.update(f.name for f in fields if holds_integer_categories(f))
-    if marks_ambiguous:
-        guessed.update(name for name in strings if holds_padded_integers(name, sample.values[name], spec.missing))
-    for name, kind in _guess_string_kinds(spec, sample, strings, marks_ambiguous, inference.reads_units):
-        guessed.add(name)
-        kinds |= {} if kind is None else {name: kind}
-    ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]
+    fields = [column.field for column in columns]
+    is_open = takes_guesses(spec, fields)
+    guesses: dict[str, _Guess] = {}
+    for column in columns:
+        guess = _Guess()
+        if is_open and inference.infers_kinds and column.name not in (*spec.columns, *spec.text):
+            guess = _guess_from_format(column, spec, inference)
+        if column.attributes is not None:
+            guess = _Guess(_guess_vectors(column, spec, is_open))
+        elif guess.kind is None and column.values is not None and is_text(column.type):
+            guess = _guess_other_strings(column, spec, inference, guess)
+        guesses[column.name] = guess
+    is_numeric = is_open and inference.infers_kinds and spec.numbers is None and _are_all_numbers(spec, fields)
+    is_numeric = is_numeric and not any(getattr(guess.kind, "period", "") for guess in guesses.values())
+    categories = [field.name for field in fields if is_numeric and holds_integer_categories(field)]
+    is_table = is_numeric and bool(categories or any(each.kind or each.is_ambiguous for each in guesses.values()))
+    ambiguous = [name for name, guess in guesses.items() if guess.is_ambiguous or name in categories]
+    return Columns(
+        {name: guess.kind for name, guess in guesses.items() if guess.kind is not None},
+        tuple(ambiguous) if inference.marks_ambiguous else (),
+        tuple(name for name, guess in guesses.items() if guess.is_lenient),
+        is_table,
+    )
+
+
+def _guess_from_format(column: ColumnProfile, spec: DataSpec, inference: Inference) -> _Guess:
+    """Recognize periods, ids and dates as numbers, codes, and strings whose format all rows agree on."""
+    field = column.field
+    if inference.reads_units and not spec.standardize and (period := get_period(field)):
+        return _Guess(_describe_periods(period))
+    kind: Kind | None = None
+    are_codes = column.may_hold_codes or (inference.embeds_integers and pa.types.is_integer(field.type))
+    if holds_plain_strings(field, spec):
+        kind, has_codes = _guess_string_kind(column, spec, inference)
+        are_codes = are_codes or has_codes or holds_padded_integers(column.name, column.values, spec.missing)
+    elif may_hold_serial_dates(field) and spec.reading.cleans_tables:
+        kind = _guess_serial_dates(column.values)
+    if kind is None and may_hold_float_ids(field) and _holds_whole_numbers(column.values):
+        kind = Category()
     # The reader of a text file has already guessed which of its strings are times.
-    times = [f.name for f in fields if sample.formats.get(f.name) in TIME_FORMATS]
-    forgiven = {*kinds, *times} if spec.reading.forgives_guesses else set()
-    lenient = [name for name in spec.features if name in spec.lenient or name in forgiven]
-    return replace(spec, columns={**spec.columns, **kinds}, ambiguous=tuple(ambiguous), lenient=tuple(lenient))
+    is_lenient = kind is not None or column.file_format in TIME_FORMATS
+    return _Guess(kind, inference.marks_ambiguous and bool(kind or are_codes), is_lenient)
 
 
-def _guess_string_kinds(
-    spec: DataSpec, sample: ColumnSample, names: Sequence[str], marks_ambiguous: bool, reads_units: bool
-) -> Iterator[tuple[str, Kind | None]]:
-    """Yield the string columns that hold numbers or times with their kind, and numeric codes with None."""
+def _guess_serial_dates(values: pa.Array) -> Time | None:
+    days = values.cast(pa.float64()).to_numpy(zero_copy_only=False)
+    days = days[~np.isnan(days)]
+    if not (len(days) and np.array_equal(days, days.clip(*SERIAL_DATES))):
+        return None
+    return Time(DEFAULT_PARTS[0 if (days % 1).any() else 1], format=SERIAL)
+
+
+def _guess_string_kind(column: ColumnProfile, spec: DataSpec, inference: Inference) -> tuple[Kind | None, bool]:
+    """Return the kind of strings that hold numbers or times, if any, and whether they are numeric codes."""
+    name, unit = column.name, column.unit
+    findings = column.findings or Counter()
     numbers = spec.numbers
-    if reads_units and DECIMAL_COMMA in sample.formats.values() and not (numbers and numbers.format):
+    if inference.reads_units and column.has_decimal_commas and not (numbers and numbers.format):
         numbers = replace(numbers or Number(), format="decimal-comma")
-    for name in names:
-        values, unit, findings = sample.values[name], sample.units.get(name), sample.findings.get(name, Counter())
-        kind = choose_kind(name, findings, numbers)
-        is_lenient = unit or (kind is None and reads_units and has_ambiguous_commas(name, findings))
-        if kind is None and is_lenient and has_ambiguous_commas(name, findings):
-            kind = choose_kind(name, findings, replace(numbers or Number(), format="decimal-point"))
-        if unit:
-            kind = apply_unit(kind, unit, findings)
-        are_codes = marks_ambiguous and unit == "" and holds_numeric_codes(name, findings, kind)
-        if isinstance(kind, Number):
-            # The model must not spell out a rare word. As a category, a lenient column would accept any later value.
-            given = numbers.markers if numbers else ()
-            kept = [word for word in kind.markers if word in given or findings["word", word] >= spec.min_stored_rows]
-            if is_lenient or len(kept) < len(kind.markers):
-                kind = replace(kind, markers=(*kept, ANY_WORD), needs_unit=bool(SCALING_UNIT.search(kind.unit)))
-        if kind is not None and not are_codes:
-            yield name, kind
-            if isinstance(kind, Number):
-                check_clocks(name, findings)
-                for warning in list_number_warnings(name, findings, numbers, marks_ambiguous):
-                    inform(log, "%s", warning)
-        elif reads_units and (mixed := _guess_amounts(spec, name, values, findings, numbers, marks_ambiguous)):
-            yield name, mixed
-        elif are_codes:
-            yield name, None
+    kind = choose_kind(name, findings, numbers)
+    is_lenient = unit or (kind is None and inference.reads_units and has_ambiguous_commas(name, findings))
+    if kind is None and is_lenient and has_ambiguous_commas(name, findings):
+        kind = choose_kind(name, findings, replace(numbers or Number(), format="decimal-point"))
+    if unit:
+        kind = apply_unit(kind, unit, findings)
+    are_codes = inference.marks_ambiguous and unit == "" and holds_numeric_codes(name, findings, kind)
+    if kind is None or are_codes:
+        reads_amounts = inference.reads_units and inference.marks_ambiguous
+        return _guess_amounts(spec, name, column.values, findings, numbers) if reads_amounts else None, are_codes
+    if isinstance(kind, Number):
+        # The model must not spell out a rare word. As a category, a lenient column would accept any later value.
+        given = numbers.markers if numbers else ()
+        kept = [word for word in kind.markers if word in given or findings["word", word] >= spec.min_stored_rows]
+        if is_lenient or len(kept) < len(kind.markers):
+            kind = replace(kind, markers=(*kept, ANY_WORD), needs_unit=bool(SCALING_UNIT.search(kind.unit)))
+        check_clocks(name, findings)
+        for warning in list_number_warnings(name, findings, numbers, inference.marks_ambiguous):
+            inform(log, "%s", warning)
+    return kind, False
 
 
 def _guess_amounts(
-    spec: DataSpec, name: str, sample: pa.Array, findings: Findings, numbers: Number | None, marks_ambiguous: bool
+    spec: DataSpec, name: str, sample: pa.Array, findings: Findings, numbers: Number | None
 ) -> Category | None:
     """Return a `Category` kind that also encodes the number in strings like "12 kg", or None if unsuitable."""
     preferred = (numbers.format if numbers else "") or "decimal-point"
     number_format: Any = choose_amounts(name, sample, spec.missing, findings, preferred)
     if not number_format or detect_text_or_sparse_vector(pa.chunked_array([sample]), spec.missing):
         return None
-    splits = marks_ambiguous and spec.reading.splits_amounts and not look_like_dates(sample)
-    return Category(amounts=number_format) if splits else None
+    return None if look_like_dates(sample) else Category(amounts=number_format)
 
 
-def reread_categories(spec: DataSpec, sample: ColumnSample, inference: Inference) -> DataSpec:
-    """Return `spec` with column kinds for the remaining string columns of dates or amounts. See `reread_strings`."""
-    strings, _ = list_strings_and_ids(list_open_fields(spec, sample.fields) or ())
+def _guess_other_strings(column: ColumnProfile, spec: DataSpec, inference: Inference, so_far: _Guess) -> _Guess:
+    """Recognize free text, dates or amounts in mixed formats, and titles, in this order. Otherwise return `so_far`."""
+    values = column.values
+    text = detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing) if inference.detects_text else None
+    if text and not (inference.reads_units and are_wordy_dates(values)):
+        return so_far._replace(kind=text)
+    if so_far.is_ambiguous or column.name in spec.ambiguous or not holds_plain_strings(column.field, spec):
+        return so_far
     adapts = inference.infers_kinds
     reads_twice = adapts and inference.marks_ambiguous
-    for name in (name for name in strings if name not in spec.ambiguous):
-        if kind := reread_strings(name, sample.values[name], spec.missing, adapts=adapts, reads_twice=reads_twice):
-            spec = replace(spec, columns={**spec.columns, name: kind}, lenient=tuple(sorted({*spec.lenient, name})))
-            spec = replace(spec, ambiguous=(*spec.ambiguous, name)) if isinstance(kind, Category) else spec
-    return spec
+    if inference.reads_units and (
+        kind := reread_strings(column.name, values, spec.missing, adapts=adapts, reads_twice=reads_twice)
+    ):
+        return _Guess(kind, isinstance(kind, Category), is_lenient=True)
+    is_title = inference.detects_text and not IDENTIFIER_NAME.search(column.name) and are_titles(values, spec.missing)
+    return so_far._replace(kind=Text()) if is_title else so_far
 
 
 def _describe_periods(frequency: str) -> Time:
@@ -231,13 +231,11 @@ def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
     return {name: kind for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers}
 
 
-def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample, rereads: bool) -> DataSpec:
-    """Return `spec` with the kinds of free text and wide sparse vectors. Warn of vectors that need a setting.
-
-    With `rereads`, dates that are written in several words are not taken for text, but left to `reread_categories`.
-    """
-    for name, declared in list_word_counts(spec).items():
-        if name in sample.values and (numbers := _find_vector_numbers(sample, name, declared.size)):
+def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool) -> SparseVector | None:
+    """Return the kind of undeclared wide sparse vectors. Warn of vectors that need a setting."""
+    name = column.name
+    if declared := list_word_counts(spec).get(name):
+        if numbers := _find_vector_numbers(column, declared.size):
             question(
                 log,
                 "sparse vector %r seems to hold numbers, which are read like counts of words. Add numbers=%s to its "
@@ -245,28 +243,23 @@ def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample, rereads: bool)
                 name,
                 list(numbers),
             )
-    is_open = spec.reading.detects_text and not (declares_array(spec) or spec.standardize)
-    kinds: dict[str, Kind] = {}
-    for name in (name for name in spec.features if name in sample.values and name not in spec.columns):
-        values = sample.values[name]
-        if is_open and (kind := detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing)):
-            if isinstance(kind, SparseVector) and spec.reading.finds_numbers:
-                kind = replace(kind, numbers=_find_vector_numbers(sample, name, kind.size))
-            if not (rereads and is_text(values.type) and are_wordy_dates(values)):
-                kinds[name] = kind
-        elif name in sample.attributes and (size := measure_word_vectors(values[:DENSITY_ROWS])):
-            # A dense reading keeps the model exportable to ONNX.
-            inform(
-                log,
-                "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
-                "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
-                name,
-                {name: {"kind": "sparse_vector", "size": size, "numbers": [*_find_vector_numbers(sample, name, size)]}},
-                size,
-            )
-    return replace(spec, columns={**spec.columns, **kinds}) if kinds else spec
+        return None
+    kind = detect_text_or_sparse_vector(pa.chunked_array([column.values])) if is_open else None
+    if isinstance(kind, SparseVector):
+        return replace(kind, numbers=_find_vector_numbers(column, kind.size))
+    if size := measure_word_vectors(cast(pa.Array, column.values)[:DENSITY_ROWS]):
+        # A dense reading keeps the model exportable to ONNX.
+        inform(
+            log,
+            "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
+            "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
+            name,
+            {name: {"kind": "sparse_vector", "size": size, "numbers": [*_find_vector_numbers(column, size)]}},
+            size,
+        )
+    return None
 
 
-def _find_vector_numbers(sample: ColumnSample, name: str, size: int) -> tuple[int, ...]:
-    numbers = find_numbers(sample.values[name], sample.attributes[name])
+def _find_vector_numbers(column: ColumnProfile, size: int) -> tuple[int, ...]:
+    numbers = find_numbers(column.values, column.attributes or {})
     return tuple(index for index in numbers if 0 <= index < size)  # another size is reported when the rows are read

@@ -21,6 +21,7 @@ from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.data.tabular.kinds.events import Events, holds_events
 from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.string_columns import (
@@ -28,6 +29,7 @@ from sparkdl.data.tabular.string_columns import (
     MAX_CODES,
     MIN_CODE_DIGITS,
     PERIOD,
+    Findings,
     choose_kind,
     choose_unit,
     examine_strings,
@@ -81,6 +83,13 @@ class ColumnProfile:
         distinct_values: The number of distinct integers, strings or times in the sample.
         is_audio: Whether the files that `holds` calls images are recordings.
         filled_rows: The number of sampled rows with a value other than an empty list.
+        field: The Arrow field. This and the following evidence decide the column's kind, and come from `describe`.
+        values: The first present values of strings, of long vectors, and of numbers named like ids or dates.
+        file_format: The value format that the reader of a text file has found.
+        has_decimal_commas: Whether that file has decimal commas in any column.
+        unit: The unit, or "", of strings that may be numbers or times.
+        findings: The formats that parse all rows of such strings.
+        attributes: The ML attributes of long vectors.
     """
 
     name: str
@@ -101,6 +110,13 @@ class ColumnProfile:
     distinct_values: int = 0
     is_audio: bool = False
     filled_rows: int = 0
+    field: pa.Field | None = None
+    values: pa.Array | None = None
+    file_format: str = ""
+    has_decimal_commas: bool = False
+    unit: str | None = None
+    findings: Findings | None = None
+    attributes: Mapping[str, Any] | None = None
 
     @property
     def is_row_id(self) -> bool:
@@ -231,7 +247,7 @@ def measure_word_vectors(vectors: pa.Array) -> int:
 
 def _find_kind(name: str, values: pa.ChunkedArray) -> str | None:
     """Return the tabular column kind of scalars, such as "category", or None if the column cannot be a feature."""
-    kind = detect_text_or_sparse_vector(values)
+    kind = Events() if holds_events(values.type, values) else detect_text_or_sparse_vector(values)
     if kind is None and is_text(values.type):
         strings = values.combine_chunks()
         if is_formatted(name, strings, ()):

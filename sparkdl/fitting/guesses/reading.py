@@ -11,19 +11,22 @@ import pyarrow as pa
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.data import DataInfo, Number
 from sparkdl.data.io.arrow import get_logical_type, is_text
+from sparkdl.data.io.values import DECIMAL_COMMA
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.source.queries import examine_columns, list_vectors, read_vectors
+from sparkdl.data.source.queries import complete_samples, examine_columns, list_vectors, read_vectors
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import infer_column_kind
 from sparkdl.data.tabular.identifiers import declare_integer_categories
+from sparkdl.data.tabular.string_columns import choose_unit, may_hold_numbers_or_times
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.fitting.defaults.columns import Inference
 from sparkdl.fitting.guesses import encodings
 from sparkdl.fitting.guesses.arrays import describe_lists
+from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.events import infer_event_fields
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
 from sparkdl.nn.zoo.families import get_image_side
@@ -32,15 +35,12 @@ FEW_ROWS = 32
 SAMPLE_BYTES = 32 << 20
 
 
-def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> DataSpec:
-    """Return the spec of a new model with the column kinds that `inference` allows to guess."""
-    spec = infer_event_fields(spec, source, guess_columns)
-    sample = _sample_columns(source, spec, inference)
-    if inference.infers_kinds:
-        spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
-    if inference.detects_text:
-        spec = encodings.detect_text_and_vectors(spec, sample, _rereads(spec, inference))
-    return encodings.reread_categories(spec, sample, inference) if _rereads(spec, inference) else spec
+def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> Columns:
+    """Decide the column kinds of a new model, as far as `inference` allows guesses."""
+    described = infer_event_fields(spec, source, guess_columns)
+    events = {name: kind for name, kind in described.columns.items() if kind is not spec.columns.get(name)}
+    columns = encodings.decide(described, describe(source, described, inference, possible_codes), inference)
+    return replace(columns, kinds={**events, **columns.kinds})
 
 
 def guess_columns(rows: pa.Table, spec: DataSpec) -> DataSpec:
@@ -56,36 +56,58 @@ def guess_columns(rows: pa.Table, spec: DataSpec) -> DataSpec:
     own = replace(own, min_category_count=spec.min_category_count)
     codes = [name for name in names if profile_column(name, rows[name], rows).may_hold_codes]
     inference = Inference(detects_text=True, infers_kinds=True, marks_ambiguous=True, reads_units=True)
-    own = declare_integer_categories(infer_columns(own, open_source(rows), inference, codes), rows.schema)
+    own = infer_columns(own, open_source(rows), inference, codes).complete(own)
+    own = declare_integer_categories(own, rows.schema)
     kinds = {
         name: own.columns.get(name) or infer_column_kind(name, get_logical_type(rows[name].type)) for name in names
     }
     return replace(own, columns=kinds)
 
 
-def _rereads(spec: DataSpec, inference: Inference) -> bool:
-    return inference.reads_units and spec.reading.splits_amounts
+def describe(source: Source, spec: DataSpec, inference: Inference, codes: Collection[str]) -> list[ColumnProfile]:
+    """Collect the evidence for the kinds of the features: a sample, and the formats of strings in all rows.
 
-
-def _sample_columns(source: Source, spec: DataSpec, inference: Inference) -> encodings.ColumnSample:
-    """Sample the features whose kind is to be inferred, and check the formats of their strings in all rows."""
+    `codes` names the numeric columns that look like codes.
+    """
     fields = source.get_fields(spec.features)
-    open_fields = encodings.list_open_fields(spec, fields) or ()
-    strings, floats = encodings.list_strings_and_ids(open_fields if inference.infers_kinds else ())
-    reread, _ = encodings.list_strings_and_ids(open_fields if _rereads(spec, inference) else ())
     undeclared = [field for field in fields if field.name not in spec.columns]
-    may_be_text = inference.detects_text and not (encodings.declares_array(spec) or spec.standardize)
-    texts = [field.name for field in undeclared if may_be_text and is_text(get_logical_type(field.type))]
-    dates = encodings.list_numeric_dates(open_fields if inference.infers_kinds else ())
-    values = source.sample_values([*dict.fromkeys([*strings, *floats, *dates, *texts, *reread])])
-    units = encodings.choose_units({name: values[name] for name in strings}, spec.missing, inference.reads_units)
+    open_fields = undeclared if encodings.takes_guesses(spec, fields) else []
+    names = [field.name for field in open_fields if _needs_sample(field, spec, inference)]
+    values = complete_samples(source, source.sample_values(names), spec.missing)
+    strings = [f.name for f in open_fields if inference.infers_kinds and encodings.holds_plain_strings(f, spec)]
+    units = {name: "" for name in strings if may_hold_numbers_or_times(name, values[name], spec.missing)}
+    others = [name for name in strings if inference.reads_units and name not in units]
+    units |= {name: unit for name in others if (unit := choose_unit(name, values[name], spec.missing))}
     findings = examine_columns(source, units, spec.missing) if units else {}
     vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if inference.detects_text else []
     if inference.detects_text and not spec.shape:
         vectors += list_vectors(source, [field.name for field in undeclared], MAX_ENTRIES + 1)
     values |= {name: _sample_vectors(source, name, is_declared=name in spec.columns) for name in vectors}
-    attributes = {name: get_attributes_by_type(source.rows, name) for name in vectors}
-    return encodings.ColumnSample(fields, values, attributes, source.get_file_formats(), units, findings)
+    formats = source.get_file_formats()
+    has_decimal_commas = DECIMAL_COMMA in formats.values()
+    return [
+        ColumnProfile(
+            field.name,
+            get_logical_type(field.type),
+            may_hold_codes=field.name in codes,
+            field=field,
+            values=values.get(field.name),
+            file_format=formats.get(field.name, ""),
+            has_decimal_commas=has_decimal_commas,
+            unit=units.get(field.name),
+            findings=findings.get(field.name),
+            attributes=get_attributes_by_type(source.rows, field.name) if field.name in vectors else None,
+        )
+        for field in fields
+    ]
+
+
+def _needs_sample(field: pa.Field, spec: DataSpec, inference: Inference) -> bool:
+    if encodings.holds_plain_strings(field, spec) and (inference.infers_kinds or inference.reads_units):
+        return True
+    if is_text(get_logical_type(field.type)):
+        return inference.detects_text
+    return inference.infers_kinds and (encodings.may_hold_float_ids(field) or encodings.may_hold_serial_dates(field))
 
 
 def _sample_vectors(source: Source, name: str, *, is_declared: bool) -> pa.Array:
@@ -105,7 +127,8 @@ def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
         return spec
     if not any(is_text(get_logical_type(field.type)) for field in source.get_fields([spec.label])):
         return spec
-    return replace(spec, label_unit=find_label_unit(source.sample_values([spec.label])[spec.label], spec.missing))
+    labels = complete_samples(source, source.sample_values([spec.label]), spec.missing)[spec.label]
+    return replace(spec, label_unit=find_label_unit(labels, spec.missing))
 
 
 def describe_arrays(

@@ -59,6 +59,7 @@ from sparkdl.fitting.defaults import holdout, networks
 from sparkdl.fitting.defaults.columns import Inference, limit_inference
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.resuming import describe_given
+from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.encodings import INFERRED
 from sparkdl.fitting.guesses.label_reading import resolve_multilabel_target
 from sparkdl.fitting.guesses.reading import infer_columns, infer_label_unit
@@ -137,7 +138,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             decisions = explain_preparation(request, prepared)
             prepared = inherit_reading(prepared, request, start)
             inference = choose_inference(request)
-            source, spec = open_examples(request, prepared, start, inference, stack, decisions)
+            source, spec, _ = open_examples(request, prepared, start, inference, stack, decisions)
             if _may_hold_out(request, spec, start):
                 spec = networks.fill_validation(spec, source.count_rows)
                 decisions.append(Decision(networks.SOURCE, {"data": spec}))
@@ -278,59 +279,79 @@ def _place_frozen_encoders(request: FitRequest, spec: DataSpec) -> tuple[Device,
 
 def open_examples(
     request: FitRequest,
-    prepared: DataSpec,
+    spec: DataSpec,
     start: StartingPoint,
     inference: Inference,
     stack: ExitStack,
     decisions: list[Decision],
-) -> tuple[Source, DataSpec]:
-    """Convert the input rows to the task's training examples. Return a lazy `Source` of them, and the final spec.
+    columns: Columns | None = None,
+) -> tuple[Source, DataSpec, Columns | None]:
+    """Open the task's training examples, and decide their columns and their validation split.
 
-    The source is valid until `stack` is closed. The changes to the spec are appended to `decisions`.
+    Return a lazy `Source` that is valid until `stack` is closed, the final spec, and what was decided about the columns
+    of a new model. Given `columns` replace those guesses. The changes to the spec are appended to `decisions`.
     """
+    source, spec = _open_task_examples(request, spec, start, stack, decisions)
+    if request.encoding is None:
+        spec = request.recipe.describe_arrays(spec, source, start.known)
+        if spec.image != "none" or spec.crop_fraction is not None:
+            spec = IMAGE_RULES["cropping"](spec, start.known)
+    spec = get_label_kind(spec).add_names(spec, source.fitted["labels"], source.read_schema)
+    spec = infer_label_unit(spec, source)
+    if start.is_from_scratch:
+        columns = columns or infer_columns(spec, source, inference, request.possible_codes)
+        spec = columns.complete(spec)
+    decisions.append(Decision(INFERRED, {"data": spec}))
+    return source, _choose_split(spec, source, start, inference, decisions), columns
+
+
+def _open_task_examples(
+    request: FitRequest, spec: DataSpec, start: StartingPoint, stack: ExitStack, decisions: list[Decision]
+) -> tuple[Source, DataSpec]:
+    """Convert the input rows to the task's examples. Return them with their spec, whose encoders are loaded."""
     precision = request.settings.training.precision
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
     encoding = request.encoding and set_encoder_precision(request.encoding, precision)
-    task = start.adapt_task(choose_task(prepared, None))
+    task = start.adapt_task(choose_task(spec, None))
     rows = stack.enter_context(task.hold_rows(task.open_frame(request.data.data)))
-    described = task.describe_training_examples(rows, prepared, start.read_previous_task())
-    described = start.match_task_state(described)
-    loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
-    if placed := _place_frozen_encoders(request, loaded):
-        loaded = set_frozen_column_device(loaded, *placed)
+    spec = task.describe_training_examples(rows, spec, start.read_previous_task()).with_reading(spec.reading)
+    spec = start.match_task_state(spec)
+    decisions.append(Decision(INFERRED, {"data": spec}))
+    spec = set_column_precision(load_encoders(start.apply_saved_scaling(spec)), precision)
+    if placed := _place_frozen_encoders(request, spec):
+        spec = set_frozen_column_device(spec, *placed)
         start = replace(start, known=start.known and set_encoder_device(start.known, *placed, only_frozen=True))
         encoding = encoding and set_encoder_device(encoding, *placed, only_frozen=True)
-    spec = loaded.with_reading_of(prepared)
-    fitted = choose_task(spec, None)
-    labels = encoding.labels if encoding else start.merge_class_labels(request.classes)
+    task = choose_task(spec, None)
     source = select_splits(
-        reopen(request.data, fitted.divide_fit_examples(fitted.make_fit_examples(rows, spec), spec)),
-        request.valid and fitted.divide_fit_examples(fitted.make_examples(request.valid.data, spec), spec),
+        reopen(request.data, task.divide_fit_examples(task.make_fit_examples(rows, spec), spec)),
+        request.valid and task.divide_fit_examples(task.make_examples(request.valid.data, spec), spec),
         expect_image_files(spec) if request.recipe.takes_images(spec) else spec,
         encoding or start.known,
-        labels=labels,
+        labels=encoding.labels if encoding else start.merge_class_labels(request.classes),
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=request.value_counts,
     )
     if encoding is None and start.known is None:
         spec = add_pixel_ranges(spec, lambda name: IMAGE_RULES["range"](source, name))
-    shaped = spec if encoding else request.recipe.describe_arrays(spec, source, start.known)
-    if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
-        shaped = IMAGE_RULES["cropping"](shaped, start.known)
-    shaped = get_label_kind(shaped).add_names(shaped, labels, source.read_schema)
-    inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, request.possible_codes)
-    capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
-    final = start.keep_validation_share(capped)
-    decisions += [
-        Decision(INFERRED, {"data": described.with_reading_of(prepared)}),
-        Decision(INFERRED if start.known is None else STORED_MODEL, {"data": spec}),
-        Decision(INFERRED, {"data": replace(inferred, valid_fraction=spec.valid_fraction)}),
-        Decision(choose_input_recipe(inferred).name_rule(inferred), {"data": inferred}),
-        Decision(holdout.SOURCE, {"data": capped}),
-        Decision(CHECKPOINT, {"data": final}),
-    ]
-    return source, _split_by_time(final, source) if final.valid_time and final.valid_fraction else final
+    decisions.append(Decision(INFERRED if start.known is None else STORED_MODEL, {"data": spec}))
+    return source, spec
+
+
+def _choose_split(
+    spec: DataSpec, source: Source, start: StartingPoint, inference: Inference, decisions: list[Decision]
+) -> DataSpec:
+    """Return the spec with its final validation share, or with the time after which rows validate."""
+    recipe = choose_input_recipe(spec)
+    if inference.chooses_holdout and spec.valid_fraction:
+        spec = replace(spec, valid_fraction=recipe.choose_valid_fraction(spec, inference.has_monitored_metric))
+        decisions.append(Decision(recipe.name_rule(spec), {"data": spec}))
+        spec = holdout.cap_validation(spec, source.count_rows)
+        decisions.append(Decision(holdout.SOURCE, {"data": spec}))
+    spec = start.keep_validation_share(spec)
+    decisions.append(Decision(CHECKPOINT, {"data": spec}))
+    return _split_by_time(spec, source) if spec.valid_time and spec.valid_fraction else spec
 
 
 def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
@@ -342,18 +363,6 @@ def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
     count, schema = partial(count_times, spec), "hash long, time double, rows long"
     times = source.tally(list_counted_columns(spec), count, schema, "find the latest rows", SAMPLED_TIMES)
     return spec.with_valid_cutoff(choose_cutoff(spec, [(time, rows) for _, time, rows in times], kind))
-
-
-def _infer_columns(
-    spec: DataSpec, source: Source, inference: Inference, is_new: bool, codes: Sequence[str]
-) -> DataSpec:
-    spec = infer_label_unit(spec, source)
-    if is_new:
-        spec = infer_columns(spec, source, inference, codes)
-    if not (inference.chooses_holdout and spec.valid_fraction):
-        return spec
-    share = choose_input_recipe(spec).choose_valid_fraction(spec, inference.has_monitored_metric)
-    return replace(spec, valid_fraction=share)
 
 
 def _flatten_request(request: FitRequest, spec: DataSpec) -> Settings:
