@@ -21,8 +21,6 @@ WORDS = ["".join(RNG.choice(list("abcdefghij"), 7)) for _ in range(300)]
 SENTENCES = [f"the {word} that I bought came late" for word in WORDS]
 NOUNS = ("shirt", "phone", "lamp")
 TITLES = [f"{word} {('red', 'blue')[i % 2]} {NOUNS[i % 3]} {i % 90}" for i, word in enumerate(WORDS)]
-    f"{word} {('red', 'blue')[i % 2]} {('shirt', 'phone', 'lamp')[i % 3]} {i % 90}" for i, word in enumerate(WORDS)
-]
 
 
 def guess(values):
