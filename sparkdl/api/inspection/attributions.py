@@ -25,7 +25,12 @@ from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.api.inference.small_files import find_row_limit
-from sparkdl.api.inspection.explained_rows import MAX_REMOVED_EVENTS, ExplainedRows, list_output_owners
+from sparkdl.api.inspection.explained_rows import (
+    MAX_REMOVED_EVENTS,
+    ExplainedRows,
+    list_output_owners,
+    predict_explained,
+)
 from sparkdl.api.inspection.explanation_views import Section, plot_explanation, tabulate_explanation
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.data import DataInfo
@@ -211,7 +216,7 @@ class Explainer:
                 from_row = ranks[:, None, owners] < np.arange(count + 1)[:, None]  # (P, F + 1, width)
                 mixed = np.where(from_row, rows[:, None, None], self.baseline).reshape(-1, x.shape[1])
                 # Paths share their ends, and stand still where a row has the baseline's value.
-                y = apply_to_distinct_rows(scorer.predict_preprocessed, refresh_statistics(scorer.data, mixed))
+                y = apply_to_distinct_rows(partial(predict_explained, scorer), refresh_statistics(scorer.data, mixed))
                 y = y.reshape(len(rows), len(ranks), count + 1, -1)[np.arange(len(rows)), :, :, output]
                 changes = np.take_along_axis(np.diff(y.astype(np.float64)), ranks[None], axis=2)
                 result[start : start + step] += np.dstack([changes, y[:, :, 0]]).sum(axis=1)
@@ -276,14 +281,14 @@ def _draw_feature_permutations(features: int, permutations: int) -> Array:
 
 def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | None:
     """Return the index of the prediction to explain, or None for each row's most probable label."""
-    width = math.prod(scorer.prediction_shape)
+    width = max(math.prod(scorer.prediction_shape), len(scorer.classes))
     if target is None and width == 1:
         return 0
     if target is None and scorer.classes and (len(scorer.classes) == 2 or scorer.data.threshold is not None):
         return scorer.data.positive
     if target is None and scorer.predicts_probabilities:
         return None
-    names = scorer.output_labels[-width:]  # a single sigmoid output is the probability of the second class
+    names = scorer.output_labels[-width:]
     for index, name in enumerate(names):
         if target is not None and (name == target or str(name) == target):
             return index

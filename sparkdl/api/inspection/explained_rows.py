@@ -21,6 +21,7 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.kept_events import select_events, store_events
 from sparkdl.data.tabular.kinds.base import Feature
+from sparkdl.tasks.classification import expand_binary_probabilities
 
 MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.
 MAX_LISTED_EVENTS = 5
@@ -32,6 +33,12 @@ def list_output_owners(scorer: Scorer) -> list[tuple[str, Label]]:
     spec = scorer.data.spec
     classes = {name: spec.label_classes.get(name) or (name,) for name in spec.label_columns if spec.label_tasks}
     return [(name, each) for name, own in classes.items() for each in (own[1:] if len(own) == 2 else own)]
+
+
+def predict_explained(scorer: Scorer, x: Array) -> Array:
+    """Predict from network inputs (N, width). Each of two classes gets a column, even if they share one output."""
+    y = scorer.predict_preprocessed(x)
+    return expand_binary_probabilities(y) if len(scorer.classes) == 2 else y
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +57,7 @@ class ExplainedRows:
         scorer = self.scorer
         row = self._select_row(index)
         x = scorer.apply_to_preprocessed_rows(np.asarray, row if isinstance(row, np.ndarray) else [row])
-        y = scorer.predict_preprocessed(x).ravel()
+        y = predict_explained(scorer, x).ravel()
         output = int(y.argmax()) if self.output is None else self.output
         features = {
             name: {"name": name, "value": value, "typical": self._read_typical(name, value), "effect": float(effect)}
@@ -122,7 +129,7 @@ class ExplainedRows:
         copies = row.select(kind.row_columns or [name]).take(np.zeros(len(removed), int))
         x = x.repeat(len(removed), axis=0)
         x[:, self.features[name]] = encoder.encode(store_events(kind, name, fields, starts, copies, missing))
-        y = self.scorer.predict_preprocessed(x).reshape(len(x), -1)[:, output].astype(np.float64)
+        y = predict_explained(self.scorer, x).reshape(len(x), -1)[:, output].astype(np.float64)
         sizes = np.abs(y[0] - y)
         for i in np.argsort(-sizes, kind="stable")[:MAX_LISTED_EVENTS]:
             if sizes[i] > MIN_EVENT_SHARE * sizes.max():

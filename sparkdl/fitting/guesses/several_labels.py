@@ -143,7 +143,7 @@ def _infer_task(
         task, _ = infer_label_task(source, sample, columns, _isolate(spec, name), given)
     except DataError as e:
         raise DataError(f"{e} {fix}") from e
-    if task is MULTILABEL:
+    if task not in (CLASSIFICATION, REGRESSION):
         raise DataError(f"Each of several labels must hold one class or number; got lists in column {name!r}. {fix}")
     return task.name
 

@@ -203,15 +203,14 @@ def test_the_metrics_of_the_fit_say_that_they_ignore_it(models, tmp_path):
     assert "threshold" not in str(model.with_threshold(None).verdict)
 
 
-def test_adding_a_model_without_one_to_a_registry_warns(models, tmp_path, caplog):
+def test_adding_a_model_without_one_to_a_registry_keeps_productions(models, tmp_path):
     data = {"features": ["x"], "label": "y", "task": "classification"}
     nights = Nights(tmp_path, {1: pa.Table.from_pandas(TRAIN[["x", "y"]])}, data=data)
     for model in (models["y"].with_threshold(0.125), models["y"]):
-        assert "0.125" not in caplog.text
         run = RetrainRun(nights.configure(), nights.registry, nights.lake, "1", False, True)
         with nights.registry.lock():
             run.promote_and_record(_publish(run, model, str(model.threshold)))
-    assert "0.125" in caplog.text
+    assert (nights.registry.get_production_version().name, nights.production.threshold) == ("000002", 0.125)
 
 
 @pytest.mark.parametrize(

@@ -142,6 +142,14 @@ def test_explanations_describe_the_positive_class(share, names):
         )
 
 
+def test_either_class_of_a_single_output_is_explained():
+    rows = draw_states(0.5, (0.0, 1.0))
+    model = fit_quickly(rows, [nn.Dense(1)], sparkdl.DataSpec(["x"], "state"), loss="binary_cross_entropy")
+    first = model.with_threshold(0.5, positive=0).explain({"x": 4.0})
+    assert first.describe()["target"] == 0
+    np.testing.assert_allclose(first.values, -model.explain({"x": 4.0}).values, atol=1e-6)
+
+
 @pytest.mark.long
 def test_retraining_follows_a_range_that_grows(tmp_path):
     def draw(day):
