@@ -128,21 +128,27 @@ def _decode(column: pa.Array) -> pa.Array:
 
 def normalize_keys(data: Frame, keys: Collection[str]) -> Frame:
     """Trim and Unicode-normalize the strings in key columns, as categories are."""
-    for i, field in enumerate(get_schema(data)):
-        if field.name not in keys or not is_text(field.type):
-            continue
-        if is_spark(data):
-            from sparkdl.data.spark.arrow_function import create_udf
-
-            normalize = create_udf(_normalize_batches, data.schema[field.name].dataType)
-            data = data.withColumn(field.name, normalize(_quote(field.name)))
-        else:
-            data = data.set_column(i, field, normalize_string_array(data[i].combine_chunks()))
+    for field in get_schema(data):
+        if field.name in keys and is_text(field.type):
+            data = map_column(data, field.name, normalize_string_array, pa.string() if is_spark(data) else field.type)
     return data
 
 
-def _normalize_batches(batches: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
-    return (normalize_string_array(texts.cast(pa.string())) for (texts,) in batches)
+def map_column(data: Frame, name: str, function: Callable[[pa.Array], pa.Array], dtype: pa.DataType) -> Frame:
+    """Replace a column by a function of its values, of the type `dtype`. On Spark, this is lazy."""
+    if not is_spark(data):
+        values = function(data[name].combine_chunks()).cast(dtype)
+        return data.set_column(data.schema.get_field_index(name), name, values)
+    from sparkdl.data.spark.arrow_function import create_udf
+
+    (field,) = from_arrow_schema(pa.schema({name: dtype}))
+    return data.withColumn(name, create_udf(partial(_map_batches, function, dtype), field.dataType)(_quote(name)))
+
+
+def _map_batches(
+    function: Callable[[pa.Array], pa.Array], dtype: pa.DataType, batches: Iterator[tuple[pa.Array, ...]]
+) -> Iterator[pa.Array]:
+    return (function(values).cast(dtype) for (values,) in batches)
 
 
 def get_schema(data: Frame) -> pa.Schema:

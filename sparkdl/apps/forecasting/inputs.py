@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -21,7 +21,7 @@ from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.string_columns import INTEGER
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.reading import guess_columns
-from sparkdl.tasks.groups import Frame, count_values, get_schema, is_spark
+from sparkdl.tasks.groups import Frame, count_values, get_schema, map_column
 
 SAMPLED_VALUES = 2000  # the most frequent ones, which do not depend on the order of the rows
 MAX_REPEATS = 20
@@ -68,7 +68,7 @@ def decode_categoricals(rows: Frame, data: Any, spec: TimeSeries) -> Frame:
 
 def parse_inputs(data: Frame, spec: TimeSeries, kinds: Kinds) -> Frame:
     """Convert the categories among `kinds` to strings, and the others to numbers. Times and durations count days."""
-    for i, field in enumerate(get_schema(data)):
+    for field in get_schema(data):
         options = kinds.get(field.name)
         is_category = options is not None and options["kind"] == "category"
         if options is None or (is_text if is_category else is_number)(field.type):
@@ -76,21 +76,8 @@ def parse_inputs(data: Frame, spec: TimeSeries, kinds: Kinds) -> Frame:
         # As in a table, only a guessed format forgives a few values. An unreadable target would become a gap.
         is_lenient = len(options) > 1 and field.name not in spec.targets
         parser = Field(field.name, kind_from_json(options), DataSpec.missing, is_lenient=is_lenient)
-        if is_spark(data):
-            from pyspark.sql.types import DoubleType, StringType
-
-            from sparkdl.data.spark.arrow_function import create_udf
-            from sparkdl.data.spark.columns import quote_column
-
-            parse = create_udf(partial(_parse_batches, parser), StringType() if is_category else DoubleType())
-            data = data.withColumn(field.name, parse(quote_column(field.name)))
-        else:
-            data = data.set_column(i, field.name, _parse(parser, data[i].combine_chunks()))
+        data = map_column(data, field.name, partial(_parse, parser), pa.string() if is_category else pa.float64())
     return data
-
-
-def _parse_batches(parser: Field, batches: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
-    return (_parse(parser, values) for (values,) in batches)
 
 
 def _parse(parser: Field, values: pa.Array) -> pa.Array:
