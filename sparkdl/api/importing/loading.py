@@ -62,8 +62,9 @@ def from_pretrained(
             and files may be on a store.
         features: For a name, the column of texts, lists of words, chats, images or audio, or two columns of texts for a
             pair. By default, each call reads "text" (and "text_pair"), "image", "audio" or "prompt", or else the only
-            suitable column. For a module or an ONNX file, the columns are bound to its inputs by name or in order, as
-            in `fit`, and default to "features" or to the names of the file's inputs. You can also pass `spec` here.
+            suitable column, or the columns of chats and prompts that `fit` would choose. For a module or an ONNX file,
+            the columns are bound to its inputs by name or in order, as in `fit`, and default to "features" or to the
+            names of the file's inputs. You can also pass `spec` here.
         label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
             language model it defaults to none, so that the chats hold their own answers.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.

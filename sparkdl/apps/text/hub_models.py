@@ -21,11 +21,13 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import TAGGING, DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
+from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind, select_pretrained
 from sparkdl.data.text.encoders import (
     KINDS_BY_MODALITY,
     declare_model_columns,
     drop_fine_tuned_encoder_weights,
+    join_chat_columns,
     load_encoders,
 )
 from sparkdl.errors import ConfigError, DataError
@@ -111,11 +113,13 @@ def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedMode
     if features == old.spec.features:
         return replace(model, data=replace(old, detected={}))
     kinds = dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
-    spec = replace(old.spec, features=tuple(features), columns=kinds)
+    if isinstance(chat := kinds[features[0]], Chat):
+        kinds = dict(join_chat_columns(features, chat))
+    spec = replace(old.spec, features=tuple(kinds), columns=kinds)
     info = replace(_describe_columns(spec, old.target_shape, old.labels), threshold=old.threshold)
     has_head = old.classes or old.encoders[old.spec.features[0]].head
     keeps_network = model.model.constants or not has_head or isinstance(model.model.net, nn.HypothesisScorer)
-    if keeps_network and len(features) == len(old.spec.features):
+    if keeps_network and (len(features) == len(old.spec.features) or isinstance(chat, Chat)):
         return replace(model, data=info)
     if keeps_network:
         raise DataError(

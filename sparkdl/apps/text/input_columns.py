@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
@@ -24,8 +25,8 @@ from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.features import FIRST_TEXT
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.guesses.features import FIRST_TEXT, find_prompts
 from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 from sparkdl.nn.layers.text_readers import HypothesisScorer
 
@@ -63,6 +64,9 @@ def _choose_features(model: TrainedModel, data: Any) -> tuple[str, ...]:
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
     sample = open_source(rows).read_sample(others or present, SAMPLE_ROWS)
     columns = profile_columns(sample, others or present, rows, path)
+    if encoder.modality == "chat":
+        with suppress(ConfigError):  # which has advice for a fit
+            return tuple(find_prompts(columns, "the answer"))
     suitable = [column for column in columns if _suits(column, encoder.modality)]
     # Ids and categories are single words.
     if len(phrases := [column for column in suitable if column.longest_text != 1]) >= len(own):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -111,11 +111,18 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
             'use the network "tabular" with the model as the encoder of a column.'
         )
     if kind is Chat:
-        first, *others = sorted(spec.features, key=lambda feature: feature.lower() in (*SYSTEM_NAMES, HISTORY))
-        columns = {first: Chat(**dict(given, joined=others)), **dict.fromkeys(others, ChatPart())}
+        columns = join_chat_columns(spec.features, Chat(**given))
         return replace(spec, features=tuple(columns), columns=columns)
     declared = (TaggedText if spec.has_steps and kind is Text else kind)(**given)
     return replace(spec, columns=dict.fromkeys(spec.features, declared))
+
+
+def join_chat_columns(features: Sequence[str], chat: Chat) -> dict[str, Kind]:
+    """Return the kinds of a language model's columns: `chat` for the prompts, and then the parts that it joins."""
+    first, *others = sorted(features, key=lambda feature: feature.lower() in (*SYSTEM_NAMES, HISTORY))
+    joining = replace(chat, joined=tuple(others))
+    joining = joining.with_encoder(chat.get_encoder()) if chat.is_loaded else joining
+    return {first: joining, **dict.fromkeys(others, ChatPart())}
 
 
 def load_encoders(spec: DataSpec, *, is_finished: bool = False) -> DataSpec:

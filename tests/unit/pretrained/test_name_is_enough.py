@@ -10,6 +10,7 @@ from PIL import Image
 
 import sparkdl
 from sparkdl.__main__ import main
+from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.cli.commands.serve import _load_folder
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.serve.models import load_version
@@ -166,6 +167,22 @@ def test_a_language_model_takes_one_prompt_or_one_chat():
     expected = model.predict_labels(["why"]).tolist()
     for prompt in ("why", [{"role": "user", "content": "why"}], pd.DataFrame({"question": ["why"]})):
         assert model.predict_labels(prompt).tolist() == expected
+
+
+@pytest.mark.parametrize(
+    ("columns", "features"),
+    [
+        ({"messages": [[{"role": "user", "content": "why"}]]}, ["messages"]),
+        ({"conversations": ['[{"from": "human", "value": "why"}]']}, ["conversations"]),
+        ({"system": ["my card"], "input": ["the fee"], "instruction": ["why"]}, ["instruction", "input", "system"]),
+        ({"question": ["the fee"], "prompt": ["why"]}, ["prompt"]),
+    ],
+)
+def test_a_language_model_reads_the_columns_that_a_fit_would(columns, features):
+    rows = pd.DataFrame({"company": ["Corner Grocery Store"], **columns})
+    found, named = (sparkdl.from_pretrained(LLAMA, each).with_generation(max_new_tokens=4) for each in (None, features))
+    assert bind_columns(found, rows)[0].data.spec.features == tuple(features)
+    assert found.predict_labels(rows).tolist() == named.predict_labels(rows).tolist()
 
 
 def test_a_photo_may_be_an_image_of_pillow(folders):

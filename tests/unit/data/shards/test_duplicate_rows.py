@@ -12,11 +12,14 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import DataSpec, fit
-from sparkdl.data import Number, ShardReader
+from sparkdl.api.sources import materialize_shards
+from sparkdl.data import DataInfo, Number, ShardReader
 from sparkdl.data.shards.duplicates import OccurrenceCounter
 from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.vocabulary import FIRST
+from sparkdl.storage.upgrade import upgrade
 
 RNG = np.random.default_rng(5)
 KINDS = RNG.permutation([*range(60), *range(60), *RNG.choice(60, 3880, p=RNG.dirichlet(np.full(60, 0.4)))])
@@ -162,6 +165,17 @@ def test_a_counter_is_recognized_by_its_values(width: int, position: int, is_tab
 def test_copies_of_two_measurements_are_no_levels(examples: int, width: int) -> None:
     x = np.tile(np.random.default_rng(0).normal(size=(examples, width)), (8, 1))
     assert keeps_copies_together(x, np.arange(len(x)) % examples, 8) == (width == 2)
+
+
+def test_a_stored_run_keeps_its_split() -> None:
+    x = np.insert(np.tile(np.random.default_rng(0).normal(size=(50, 2)), (7, 1)), 0, np.arange(350), 1)
+    data = (x, np.arange(350) % 50)
+    record = fit(data, SMALL, epochs=1, workers=1, spec={"valid_fraction": 0.25, "task": "regression"}).data.to_json()
+    del record["reading"]["recognizes_copies"]
+    stored = DataInfo.from_json(upgrade("data", record))
+    with materialize_shards(open_source(data, stored.spec), stored.spec, workers=1) as (_, shards):
+        assert shards.info.checksum != stored.checksum
+        assert not shards.info.spec.reading.recognizes_copies
 
 
 def test_the_first_rows_do_not_decide_the_split() -> None:
