@@ -21,7 +21,7 @@ from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.events import Events, holds_events
+from sparkdl.data.tabular.kinds.events import holds_events
 from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.string_columns import (
@@ -247,7 +247,9 @@ def measure_word_vectors(vectors: pa.Array) -> int:
 
 def _find_kind(name: str, values: pa.ChunkedArray) -> str | None:
     """Return the tabular column kind of scalars, such as "category", or None if the column cannot be a feature."""
-    kind = Events() if holds_events(values.type, values) else detect_text_or_sparse_vector(values)
+    if holds_events(values.type, values):
+        return "events"
+    kind = detect_text_or_sparse_vector(values)
     if kind is None and is_text(values.type):
         strings = values.combine_chunks()
         if is_formatted(name, strings, ()):

@@ -252,6 +252,11 @@ def test_a_network_for_lists_skips_the_padding_without_changing_its_outputs():
     np.testing.assert_allclose(y, net.fused_layers.forward(p, x, nn.Ctx())[0], atol=1e-9)
 
 
+def test_transfers_with_the_field_names_of_messages_are_events():
+    rows = [{"sent": [{"from": f"account {i % 3}", "value": f"{i}.50"}], "x": i % 3, "y": i % 2} for i in range(40)]
+    assert get_kind(fit(rows, "mlp"), "sent").numbers == ("value",)
+
+
 def test_chats_are_no_events():
     rows = [{"chat": [{"role": "user", "content": "hi"}], "x": i % 3, "y": i % 2 == 0} for i in range(40)]
     with pytest.raises(DataError, match=r"'chat'.*cannot be a feature"):
