@@ -52,8 +52,6 @@ def merge_keywords(spec: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
             f"A spec for {resolved.task_name} names its own columns. Remove label, features, exclude and task."
         )
     options = dict(spec or {}) if resolved is None else resolved.to_dict()
-    if options.get("target") == "values":
-        options.setdefault("task", "regression")
     if isinstance(tasks := keywords.get("task", options.get("task")), Mapping):
         require_agreement("task", tasks, "spec", options.get("label_tasks", tasks))
         options["label_tasks"] = tasks

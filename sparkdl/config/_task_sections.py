@@ -49,7 +49,7 @@ def check_history_config(config: Config) -> None:
                 raise HISTORY_TASKS[app.section].build_missing_spec_error()
             continue
         task = HISTORY_TASKS[app.section]
-        implied = vars(replace(type(task)(source).describe_table(), task=task.name).with_reading_of(config.data.spec))
+        implied = vars(replace(type(task)(source).describe_table(), task=task.name))
         evaluation = config.evaluation
         public = {name: value for name, value in vars(config.data.spec).items() if not name.startswith("_")}
         is_set = {

@@ -68,7 +68,7 @@ class DataConfig:
         synthetic: Number of random rows to train on instead of reading data, for benchmarks.
     """
 
-    spec: Annotated[DataSpec, FlattenKeysMarker(without=("target", "dtype", "entries"))]
+    spec: Annotated[DataSpec, FlattenKeysMarker(without=("dtype", "entries"))]
     train: Path | None = None
     valid: Path | None = None
     test: Path | None = None
@@ -357,7 +357,7 @@ class Config:
         """
         sources = filter(None, (getattr(self, section) for section in HISTORY_TASKS))
         specs = (describe_histories(source.with_skipped_partitions(self.checks.exclude)) for source in sources)
-        spec = next((spec.with_reading_of(self.data.spec) for spec in specs), self.data.spec)
+        spec = next(specs, self.data.spec)
         name = self.model.name
         return choose_model_task(spec, name or "", self.model.args) if names_pretrained_model(name) else spec
 

@@ -25,16 +25,13 @@ from sparkdl.nn import Layer
 from sparkdl.nn.codec import encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim.registry import SCHEDULES
-from sparkdl.storage.upgrade import OBSOLETE_DATA_KEYS
 from sparkdl.train.config import Training
 
 Settings = dict[str, Any]
 
 # Keys that may change on resumption: they affect only monitoring, work distribution or fault tolerance.
 IGNORED_ON_RESUME = {
-    *(f"data.{key}" for key in OBSOLETE_DATA_KEYS),  # a run keeps its reading options
     "data.dtype",  # follows from training.dtype
-    "data.target",  # follows from the loss
     "data.task",
     "data.unlabelled",
     "training.dashboard",

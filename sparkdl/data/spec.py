@@ -27,9 +27,11 @@ from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.vision.augment import RandomResizedCrop
 from sparkdl.errors import ConfigError
-from sparkdl.storage.upgrade import LAST_VERSION, convert_defaults_version, upgrade
+from sparkdl.storage.upgrade import upgrade
 
-TARGETS = {"classification": "classes", "regression": "values"}
+Target = Literal["classes", "values"]
+
+TARGETS: dict[str, Target] = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
 TAGGING = "tagging"  # the task whose labels are lists, with one class per step
 GENERATION = "generation"  # the task whose labels are the answers of a language model
@@ -73,18 +75,7 @@ class _RestrictedLoss(Protocol):
     def _find_invalid_targets(self, y: Array) -> Array: ...
 
 
-class _InferredTaskName(str):
-    """A string subclass that marks `DataSpec.task` as filled in automatically from its older alias, `target`.
-
-    Only a `task` that the user set overrides `target`, so `dataclasses.replace(spec, target=...)` still takes effect.
-    """
-
-
-class _NamedTaskName(_InferredTaskName):
-    """A string type that marks `DataSpec.task` as set explicitly by the user, and as already applied to `target`."""
-
-
-@allow_omitting(*OMITTABLE, also_shown={"task": "task_name"}, dumps_omitted=True, set_by={"scale": "standardize"})
+@allow_omitting(*OMITTABLE, also_shown={"task": "shown_task"}, dumps_omitted=True, set_by={"scale": "standardize"})
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
@@ -129,7 +120,6 @@ class DataSpec:
         key: Columns that identify a row or group. Rows with equal keys share a shard and a validation split.
         text: Columns of text files or partition folders that stay strings although they look like numbers, such as
             "04". If the label is listed, each of its strings is a class.
-        target: Older name for `task`, with the values "classes" and "values". `task` takes precedence.
         shape: Shape of one sample, channels last. Defaults to that of the images or the lists.
         pad: Whether lists may vary in length. Shorter lists than `shape` get zeros at the start, and longer ones lose
             their first steps. `fit` sets it for the sequence networks of the zoo, with the longest list as the shape.
@@ -185,8 +175,6 @@ class DataSpec:
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
             share, and loses its rarest values beyond that.
-        defaults_version: Accepted for configurations that `to_toml` wrote with this key. A value below 10 selects the
-            rules for reading and splitting rows of the release that wrote it. It does not affect the hyperparameters.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -215,7 +203,6 @@ class DataSpec:
     weight: str | None = None
     key: tuple[str, ...] = ()
     text: tuple[str, ...] = ()
-    target: Literal["classes", "values"] = "classes"
     shape: tuple[int, ...] | None = None
     pad: bool = field(default=False, kw_only=True)
     image: Literal["none", "encoded", "spark"] = "none"
@@ -245,8 +232,8 @@ class DataSpec:
     target_statistics: bool | None = field(default=None, kw_only=True)
     period_statistics: bool | None = field(default=None, kw_only=True)
     statistics_budget_mb: float = field(default=OverridableDefaultFloat(256.0), kw_only=True)
-    defaults_version: int | None = field(default=None, kw_only=True)
     task: str | Mapping[str, str] | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
+    _target: Target = field(default="classes", kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
     # The loss whose domain decides which labels are invalid. Training and scoring set it, and it is not saved.
     _loss: _RestrictedLoss | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
@@ -276,13 +263,11 @@ class DataSpec:
         self._normalize_label_tasks()
         self._normalize_label_and_tags()
         for name, value, allowed in (
-            ("target", self.target, ("classes", "values")),
             ("image", self.image, ("none", "encoded", "spark")),
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("palette", self.palette, (None, "indices", "colors")),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, (None, *range(1, LAST_VERSION + 1))),
             ("target_statistics", self.target_statistics, (None, True, False)),
             ("period_statistics", self.period_statistics, (None, True, False)),
             ("dtype", self.dtype, ("float32", "float64")),
@@ -311,9 +296,7 @@ class DataSpec:
             >>> DataSpec(["area"], "price", valid_fraction=0.0).to_dict()
             {'features': ['area'], 'label': 'price', 'valid_fraction': 0.0}
         """
-        table: dict[str, Any] = _SCHEMA.dump(replace(self, task=self.task_name))
-        if self.task_name is None:
-            del table["task"]  # `target` implies it
+        table: dict[str, Any] = _SCHEMA.dump(replace(self, task=self.shown_task))
         return table
 
     @classmethod
@@ -329,34 +312,35 @@ class DataSpec:
         Raises:
             ConfigError: If a key is unknown or missing, or a value is invalid.
         """
-        spec: DataSpec = _SCHEMA.convert_argument(cls, table, "spec")
+        spec: DataSpec = _SCHEMA.convert_argument(cls, upgrade("spec", table), "spec")
         return spec
 
     @property
     def reading(self) -> ReadingOptions:
         """The `ReadingOptions` for parsing and encoding rows. A saved model keeps those that it was trained with."""
-        if isinstance(self._reading, ReadingOptions):
-            return self._reading
-        return ReadingOptions(**convert_defaults_version(self.defaults_version))
+        return self._reading if isinstance(self._reading, ReadingOptions) else ReadingOptions()
 
     def with_reading(self, options: ReadingOptions | None) -> DataSpec:
         """Return a copy that reads rows with these options, or with the defaults for None."""
         return replace(self, _reading=options)
 
-    def with_reading_of(self, other: DataSpec) -> DataSpec:
-        """Return a copy that reads rows with the same options as `other`."""
-        return replace(self, defaults_version=other.defaults_version, _reading=other._reading)
+    @property
+    def target(self) -> Target:
+        """Whether the labels are read as "classes" or as "values". The task implies it, until a fit has a loss."""
+        return self._target
+
+    def with_target(self, target: Target) -> DataSpec:
+        """Return a copy whose labels suit a loss with this `target`. It overrules "classification" and "regression"."""
+        is_overruled = self.task_name is None and target != self._target
+        return replace(self, _target=target, task=None if is_overruled else self.task)
 
     def _reconcile_task_and_target(self) -> None:
         task = self.task
         if not isinstance(getattr(task, "name", task), str | None) or isinstance(task, type):
             raise ConfigError(f'data.task must be the name of a task, such as "regression"; got {task!r}.')
-        if isinstance(task, str) and task in TARGETS and not isinstance(task, _InferredTaskName):
-            object.__setattr__(self, "target", TARGETS[task])
-        if self.task_name is None:
-            inferred = "regression" if self.target == "values" else "classification"
-            is_named = task == inferred and type(task) is not _InferredTaskName
-            object.__setattr__(self, "task", (_NamedTaskName if is_named else _InferredTaskName)(inferred))
+        if isinstance(task, str) and task in TARGETS:
+            object.__setattr__(self, "_target", TARGETS[task])
+        object.__setattr__(self, "task", task or self.shown_task)
         is_custom = not isinstance(task, str | None) and not type(task).__module__.startswith("sparkdl.")
         if is_custom and self.task_name in (
             SEGMENTATION,
@@ -370,14 +354,19 @@ class DataSpec:
 
     @property
     def task_name(self) -> str | None:
-        """The name in `task`, or None for the two names that only set `target` and that a loss overrules."""
+        """The name in `task`, or None for the two names that only imply `target` and that a loss overrules."""
         name = self.task if isinstance(self.task, str | None) else cast(_NamedTask, self.task).name
         return None if name in TARGETS else name
 
     @property
+    def shown_task(self) -> str | None:
+        """The name of the task in dumps and messages, or None for the default."""
+        return self.task_name or ("regression" if self._target == "values" else None)
+
+    @property
     def declares_classification(self) -> bool:
         """Whether the user explicitly chose the default task, "classification". Saved specs do not record this."""
-        return self.task == "classification" and isinstance(self.task, _NamedTaskName)
+        return self.task == "classification"
 
     @property
     def task_state(self) -> dict[str, Any] | None:
@@ -700,7 +689,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     """Return the entries that describe the spec in a stored `DataInfo`."""
     table = asdict(replace(spec, columns={}, numbers=None, _loss=None))
     table = {name: value for name, value in table.items() if not name.startswith("_")}
-    table["task"] = spec.task_name
+    table |= {"task": spec.task_name, "target": spec.target}
     table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
     omitted = list_omitted(spec)
@@ -745,6 +734,7 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
     if table.get("min_category_count", MIN_STORED_ROWS) < MIN_STORED_ROWS and not data.get("stores_rare_values"):
         table["min_category_count"] = OverridableDefaultInt(table["min_category_count"])  # a rule has chosen it
+    table["_target"] = table.pop("target", "classes")
     table["_reading"] = ReadingOptions(**data["reading"])
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from sparkdl._base.codec.location import ConfigLocation
@@ -18,7 +17,6 @@ from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA, ModelConfig, allow_model_function_import
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.storage.upgrade import OBSOLETE_DATA_KEYS
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.base import Callback
@@ -75,14 +73,13 @@ def _record_argument(name: str, value: Any) -> Any:
 def _dump_spec(spec: DataSpec) -> dict[str, Any]:
     """Return the sections of a configuration that describe the columns."""
     name, section = choose_task(spec, None).get_column_section(spec)
-    obsolete = {key: value for key, value in spec.to_dict().items() if key in OBSOLETE_DATA_KEYS}
-    return {"data": obsolete} | {name: section.to_dict()}
+    return {"data": {}, name: section.to_dict()}
 
 
 def _build_spec(sections: Mapping[str, Any]) -> DataSpec:
     for name in sections.keys() & HISTORY_TASKS.keys():
         source = HISTORY_TASKS[name].spec_type.from_dict(sections[name])
-        return replace(describe_histories(source), **sections["data"])
+        return describe_histories(source)
     return DataSpec.from_dict(sections["data"])
 
 
@@ -113,10 +110,7 @@ def build_sections(record: Mapping[str, Any]) -> dict[str, Any]:
         )
     sections: dict[str, Any] = {**values.pop("spec"), "model": values.pop("net"), "training": values.pop("training")}
     data = sections["data"]
-    if data.get("target") == "values":
-        data.setdefault("task", "regression")
-    for name in ("target", "dtype"):  # the loss and [training] imply them
-        data.pop(name, None)
+    data.pop("dtype", None)  # [training] implies it
     if "valid" in record["missing"]:
         data["valid"] = ""  # no path, so that the file is rejected until the user fills it in
     if record["options"]:

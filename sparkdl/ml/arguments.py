@@ -108,7 +108,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         spec = replace(spec, label=None)
     loss = values.get("loss")
     if is_foreign_loss(loss):
-        declared = spec if default_loss is None else replace(spec, target="values")
+        declared = spec if default_loss is None else spec.with_target("values")
         settings = FitSettings(network, loss, metrics=["accuracy"] if default_loss is None else ())
         loss = import_network_and_loss(source, declared, settings, None).settings.loss
     loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}) or spec.task_name is not None)
@@ -124,7 +124,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     has_classes = isinstance(choose_task(spec, loss), Classification) and not is_torch_module(network)
     return {
         "net": network,
-        "spec": replace(spec, task="classification") if has_classes and spec.task == "classification" else spec,
+        "spec": replace(spec, task="classification") if has_classes and spec.shown_task is None else spec,
         "classes": _list_declared_classes(df, spec.label, values) if has_classes else None,
         "loss": loss,
         "optimizer": optimizer,

@@ -40,7 +40,7 @@ BASE_CLASSES: dict[str, tuple[type, ...]] = {
 OBJECTS = (*BASE_CLASSES, "network", "callbacks")  # params whose values represent objects
 # Params that stay dicts: the dataclass that defines their keys, and the keys that are set through other params.
 DICT_PARAMS: dict[str, tuple[type, tuple[str, ...]]] = {
-    "data": (DataSpec, ("features", "label", "weight", "valid_column", "target", "dtype", "entries")),
+    "data": (DataSpec, ("features", "label", "weight", "valid_column", "dtype", "entries")),
     "training": (TrainingConfig, ("backend", "workers")),
 }
 

@@ -27,7 +27,7 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.location import Location
 from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import stringify_non_finite
-from sparkdl.storage.upgrade import check_format_version
+from sparkdl.storage.upgrade import check_format_version, upgrade
 from sparkdl.train import Metric
 
 log = logging.getLogger(__name__)
@@ -154,6 +154,8 @@ class StageReader[S: Params](MLReader[Any]):
             raise ModelFormatError(f"{path} holds a {metadata['class']}, not a {name}. Load it with that class.")
         stage: Any = self._cls()
         stage._resetUid(metadata["uid"])
+        if "data" in (params := metadata["paramMap"]):
+            params["data"] = upgrade("spec", params["data"])
         DefaultParamsReader.getAndSetParams(stage, metadata)
         if SUMMARY in metadata:
             stage.trained = load(posixpath.join(path, TRAINED))

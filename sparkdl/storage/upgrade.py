@@ -7,20 +7,15 @@ from __future__ import annotations
 
 import copy
 import json
-import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal
 
-from sparkdl._base.logs import question
 from sparkdl._base.text import AVERAGED_METRICS
 from sparkdl.errors import ModelFormatError, SparkdlError
 
-log = logging.getLogger(__name__)
-
 AFFIRMATIVE = ("1", "pos", "positive", "t", "true", "y", "yes")  # the positive class, whatever its count
 LAST_VERSION = 10  # releases up to 0.9.0 numbered their defaults, in `data.defaults_version`
-OBSOLETE_DATA_KEYS = ("defaults_version",)  # which `DataSpec` accepts, because stored configurations hold them
 # The keys of [data], its columns and [lake] that 0.7.0 lacked, with their defaults.
 NEWER_KEYS: dict[str, Any] = {"tag_names": [], "lora_rank": 0, "joined": [], "prompt_format": "auto"}
 NEWER_KEYS |= {"label_tasks": {}, "label_classes": {}, "valid_gap": None, "events": []}
@@ -95,12 +90,14 @@ METRIC_KEY = re.compile(r"(metrics|baseline|monitor|keep_best)$")  # the keys wh
 LOCAL_STEPS = {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"}
 
 
-def upgrade(kind: Literal["model", "data", "checkpoint", "journal", "config"], record: Mapping[str, Any]) -> Any:
+def upgrade(
+    kind: Literal["model", "data", "checkpoint", "journal", "config", "spec"], record: Mapping[str, Any]
+) -> Any:
     """Convert a stored record of any age to today's form, in which explicit values replace releases and versions.
 
     Args:
         kind: "model" for model.json, "data" for a `DataInfo`, "checkpoint" for state.json, "journal" for the settings
-            of a search, or "config" for the sections of a configuration.
+            of a search, "config" for the sections of a configuration, or "spec" for the result of `DataSpec.to_dict`.
         record: The parsed JSON object, which is not modified.
 
     Returns:
@@ -112,6 +109,7 @@ def upgrade(kind: Literal["model", "data", "checkpoint", "journal", "config"], r
         "checkpoint": _upgrade_checkpoint,
         "journal": _upgrade_journal,
         "config": _upgrade_config,
+        "spec": _upgrade_spec,
     }
     return steps[kind](dict(record))
 
@@ -152,32 +150,13 @@ def check_format_version(
     return version
 
 
-def convert_defaults_version(version: int | None) -> dict[str, Any]:
-    """Return the `ReadingOptions` fields whose values for a `data.defaults_version` differ from the defaults."""
-    version = version or LAST_VERSION
-    options: dict[str, Any] = {
-        name: False for since in READING_SINCE if since > version for name in READING_SINCE[since]
-    }
-    return options
-
-
-def warn_of_obsolete_keys(spec: Any) -> None:
-    """Warn if a `DataSpec` has an earlier `defaults_version`, which selects only how rows are read and split."""
-    if (version := spec.defaults_version) is not None and version < LAST_VERSION:
-        question(
-            log,
-            "data.defaults_version = %d selects only how rows are read and split. The network and the training get "
-            "today's defaults, so set the values that matter to you, and remove the key",
-            version,
-        )
-
-
 def upgrade_toml(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a parsed TOML configuration with the current key names in its [strategy] section.
+    """Return a parsed TOML configuration without the keys that only the `to_toml()` of earlier releases wrote.
 
-    No other section needs this: `to_toml()` wrote a since renamed key only for a tuned strategy, in 0.2.0.
+    These are `data.defaults_version`, and a since renamed key of a tuned strategy in 0.2.0.
     """
-    return {**config, **_upgrade_config({"strategy": config["strategy"]})} if "strategy" in config else dict(config)
+    sections = {name: config[name] for name in ("data", "strategy") if isinstance(config.get(name), Mapping)}
+    return {**config, **_upgrade_config(sections)}
 
 
 def find_stored_target_scale(net: Mapping[str, Any]) -> tuple[tuple[float], tuple[float]] | None:
@@ -265,7 +244,8 @@ def iter_unstored_identities(identity: str) -> Iterator[str]:
 
 def _list_stored_reading(version: int | None) -> dict[str, Any]:
     """Return the non-default `ReadingOptions` fields of a record that was stored with this `data.defaults_version`."""
-    return convert_defaults_version(version) | dict.fromkeys(LATER_READING, False)
+    later = (name for since, names in READING_SINCE.items() if since > (version or LAST_VERSION) for name in names)
+    return dict.fromkeys((*later, *LATER_READING), False)
 
 
 def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
@@ -281,9 +261,21 @@ def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
     return config
 
 
+def _upgrade_spec(arguments: dict[str, Any]) -> dict[str, Any]:
+    arguments.pop("defaults_version", None)
+    if arguments.pop("target", None) == "values":
+        arguments["task"] = arguments.get("task") or "regression"
+    return arguments
+
+
 def _upgrade_model(model: dict[str, Any]) -> dict[str, Any]:
     if "history" not in model and "inputs" not in model:  # the first release wrote neither key
         model |= {key: _mark_custom_kinds(model[key]) for key in model.keys() & {"net", "loss"}}
+    if "settings" in model:
+        model["settings"] = copy.deepcopy(model["settings"])
+        sections = ((model["settings"] or {}).get("arguments") or {}).get("values", {}).get("spec", {})
+        if "data" in sections:
+            sections["data"] = _upgrade_spec(sections["data"])
     return model | {"data": _mark_text_columns(model["data"], model.get("sparkdl_version"))}
 
 

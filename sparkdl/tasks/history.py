@@ -256,7 +256,7 @@ class HistoryTask[SpecT: HistorySpec](NetworkTask):
             raise ConfigError(f"weights must be a saved {self.network}; got a model of the task {previous.name!r}.")
         task = self.fit_state(rows, previous)
         task._check_sizes(rows, spec.dtype)
-        return replace(task.describe_examples(), task=task, target=task.default_loss.target, dtype=spec.dtype)
+        return replace(task.describe_examples(), task=task, dtype=spec.dtype).with_target(task.default_loss.target)
 
     def _check_sizes(self, rows: Frame, dtype: str) -> None:
         """Raise ConfigError if the network or a local table's examples, which do not exist yet, exceed the memory."""

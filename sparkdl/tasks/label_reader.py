@@ -26,7 +26,6 @@ LABEL_SETTINGS = (
     "tag_names",
     "missing",
     "weight",
-    "target",
     "dtype",
     "unlabelled",
     "palette",
@@ -55,13 +54,13 @@ class LabelReader:
         """Keep only what concerns the labels, so that the reader is small enough to send to the executors."""
         settings = {name: getattr(data.spec, name) for name in LABEL_SETTINGS}
         spec = DataSpec((FEATURE,), text=data.evaluation_spec.text, handle_invalid="skip", **settings)
-        spec = spec.with_reading_of(data.spec)
+        spec = spec.with_reading(data.spec.reading).with_target(data.spec.target)
         return cls(task, replace(data, spec=spec, shape=(1,), preprocess=Preprocess(spec.dtype)))
 
     @classmethod
     def for_numbers(cls, task: Task, column: str) -> LabelReader:
         """Create the reader of one real-valued column."""
-        spec = DataSpec((FEATURE,), column, target="values", dtype="float64", handle_invalid="skip")
+        spec = DataSpec((FEATURE,), column, task="regression", dtype="float64", handle_invalid="skip")
         return cls(task, DataInfo(spec, (1,), (), (), (), Preprocess(spec.dtype)))
 
     @property

@@ -239,7 +239,7 @@ class TrialSettings:
         if section not in SECTIONS:  # such as [timeseries]
             source = cast(HistoryTask[Any], self._task).source
             changed = SCHEMA.convert(type(source), SCHEMA.dump(source) | keys, where.locate_child(section))
-            return replace(self, data=describe_histories(changed).with_reading_of(self.data))
+            return replace(self, data=describe_histories(changed))
         value = getattr(self, section)
         if section in UNNAMED and (value is None or isinstance(value, Mapping)) and not {"", "name"} & keys.keys():
             # This call only validates the keys.

@@ -18,7 +18,7 @@ from tests.support.lost_shuffles import RETRY_CHECK, ShuffleLoss, delete_shuffle
 
 ROWS = 800
 SHARDS = 6
-SPEC = DataSpec(["x"], "id", target="values")
+SPEC = DataSpec(["x"], "id", task="regression")
 
 
 @pytest.fixture(scope="module")
@@ -98,7 +98,7 @@ def test_shards_are_rebuilt_and_regrouped_after_a_loss(spark, rows):
 
 
 def test_spreading_copies_notices_a_changed_source(spark, rows):
-    with write_shards(vary(rows), DataSpec(["x"], "id", target="values", valid_fraction=0.0), 2) as shards:
+    with write_shards(vary(rows), DataSpec(["x"], "id", task="regression", valid_fraction=0.0), 2) as shards:
         delete_shuffle_files(spark.conf.get("spark.local.dir"))
         with pytest.raises(TrainingError, match="has changed"), translate_spark_errors():
             shards.reshard(Placement((0, 1), spreads_copies=True))

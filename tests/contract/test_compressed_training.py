@@ -25,7 +25,7 @@ from tests.support.reference import Array, blobs, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-SPEC = DataSpec(features=("x",), label="y", weight="w", dtype="float64", target="values")
+SPEC = DataSpec(features=("x",), label="y", weight="w", dtype="float64", task="regression")
 OUTPUTS, LR, EPOCHS = 5, 0.5, 5
 
 

@@ -141,7 +141,7 @@ def test_hogwild_loses_no_disjoint_updates() -> None:
     x = np.eye(rows)
     y = np.linspace(1, 3, rows)
     table = pa.table({"x": list(x), "y": y})
-    spec = DataSpec(features=("x",), label="y", target="values", dtype="float64", standardize_target=False)
+    spec = DataSpec(features=("x",), label="y", task="regression", dtype="float64", standardize_target=False)
     training = Training(epochs=3, batch_size=4, dtype="float64", seed=1)
     net = nn.Dense(1, bias=False)
     start = fit(table, net, spec, loss=nn.MSE(), optimizer=SGD(1e-30), training=training, strategy=Hogwild()).params

@@ -86,7 +86,7 @@ def rows(spark, tmp_path_factory):
 @pytest.fixture(scope="module")
 def model():
     table = pa.table({"text": [f"my card {row}" for row in range(40)], "y": np.arange(40.0)})
-    spec = DataSpec(["text"], "y", target="values", columns={"text": Text(hash=256, dim=4)})
+    spec = DataSpec(["text"], "y", task="regression", columns={"text": Text(hash=256, dim=4)})
     return sparkdl.fit(table, "mlp", spec, epochs=1, workers=1)
 
 

@@ -52,11 +52,10 @@ def test_numbers_beside_hashed_words_are_learned(assembled, tmp_path):
     assert tuned.data.preprocess.column_kinds == kinds
 
 
-@pytest.mark.parametrize(("version", "numbers"), [(7, ()), (None, (0,))])
-def test_numbers_are_found_unless_the_reading_options_forbid_it(version, numbers):
-    spec = sparkdl.DataSpec("features", "label", defaults_version=version)
+def test_numbers_are_found():
+    spec = sparkdl.DataSpec("features", "label")
     model = sparkdl.fit(YEARS, "mlp", spec, **QUICK)
-    assert model.data.preprocess.column_kinds["features"].numbers == numbers
+    assert model.data.preprocess.column_kinds["features"].numbers == (0,)
 
 
 @pytest.mark.parametrize("loss", [None, "mse"])

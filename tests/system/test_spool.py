@@ -85,9 +85,9 @@ SPECS = {
     "doubles": SPEC,
     "unsigned bytes": DataSpec(("small",), "name", "w", valid_fraction=0.1, scale=1 / 255),
     "raw bytes": DataSpec(("raw",), "y", shape=(1, 2, 3), key=("name", "a")),
-    "scalars": DataSpec(("a", "b", "w"), "a2", target="values", standardize=True, dtype="float64"),
+    "scalars": DataSpec(("a", "b", "w"), "a2", task="regression", standardize=True, dtype="float64"),
     "integers": DataSpec(("a", "b"), "name", valid_column="b"),
-    "vector target": DataSpec(("a",), "x", target="values"),
+    "vector target": DataSpec(("a",), "x", task="regression"),
     "equal rows": DataSpec(("name", "b"), "y", valid_fraction=0.2),
 }
 
@@ -274,7 +274,7 @@ def test_strings_are_rejected_as_arrays_or_regression_targets(spark):
     with pytest.raises(DataError, match=r"column 'x' has type string, but data\.shape applies only to numeric arrays"):
         write_shards(df, DataSpec(("x",), "y", shape=(1,)), 1)
     with pytest.raises(DataError, match=r"regression target must be numeric"):
-        write_shards(df.selectExpr("1.0 as x", "y"), DataSpec(("x",), "y", target="values"), 1)
+        write_shards(df.selectExpr("1.0 as x", "y"), DataSpec(("x",), "y", task="regression"), 1)
 
 
 @pytest.mark.parametrize(("policy", "rows"), [("skip", 3), ("keep", 5)])

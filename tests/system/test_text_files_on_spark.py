@@ -93,7 +93,7 @@ def test_reader_choices_and_shards_match_those_without_spark(spark, tmp_path):
 @pytest.mark.long
 def test_a_numeric_label_with_a_word_takes_the_format_of_the_other_columns(session, tmp_path):
     (tmp_path / "a.csv").write_text("x;price\n" + "".join(f"{i},5;1.{i}\n" for i in range(200, 300)) + "0,5;sold\n")
-    spec = DataSpec(("x",), "price", target="values", handle_invalid="skip")
+    spec = DataSpec(("x",), "price", task="regression", handle_invalid="skip")
     with (
         materialize_shards(read_files(session, tmp_path, spec=spec), spec, workers=1) as (_, on_spark),
         materialize_shards(tmp_path, spec, workers=1) as (_, local),

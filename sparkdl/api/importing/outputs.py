@@ -84,9 +84,9 @@ def describe_outputs(
     if are_probabilities or is_binary:
         loss = _build_log_loss(shape if is_binary else (count,), has_tags, are_probabilities, has_choices)
     if has_tags:
-        spec = replace(info.spec, tags=tuple(classes), task=None, target="values")  # type: ignore[arg-type]
+        spec = replace(info.spec, tags=tuple(classes), task="regression")  # type: ignore[arg-type]
         return net, loss, replace(info, spec=spec, target_shape=shape)
-    spec = replace(info.spec, tags=(), task=SEGMENTATION if has_pixels else None, target="classes")
+    spec = replace(info.spec, tags=(), task=SEGMENTATION if has_pixels else None).with_target("classes")
     target_shape = shape[1:] if axis == 1 else shape[:-1]
     return net, loss, replace(info, spec=spec, labels=LabelMap(tuple(classes)), target_shape=target_shape)
 

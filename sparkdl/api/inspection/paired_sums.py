@@ -102,9 +102,10 @@ class MultiModelEvaluator:
         """Create the evaluator. `primary` supplies the label, weight and key columns; `origin` prefixes errors."""
         task = models[0].scorer.bound_task
         targets = task.merge_targets([m.data for m in models])
-        shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
+        shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text")}
         shared_columns |= {"tags": targets.spec.tags, "label_classes": targets.spec.label_classes}
         specs = tuple(replace(m.scorer.data.evaluation_spec, **shared_columns) for m in models)
+        specs = tuple(spec.with_target(primary.target) for spec in specs)
         # All models score one class, even if they disagree on which is positive. A threshold names it best.
         ranked = sorted((m.data for m in models), key=lambda data: data.threshold is None)
         positive = next((data.positive for data in ranked if data.classes == targets.classes), 1)

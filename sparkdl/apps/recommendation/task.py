@@ -171,7 +171,9 @@ class Recommendation(HistoryTask[Interactions]):
         return int(np.dtype(np.int32).itemsize * self.state["rows"] * (self._effective_spec.window + 1))
 
     def describe_examples(self) -> DataSpec:
-        return DataSpec(("items",), "popularity_rank", target="values", valid_column="valid", standardize_target=False)
+        return DataSpec(
+            ("items",), "popularity_rank", task="regression", valid_column="valid", standardize_target=False
+        )
 
     def make_training_examples(self, data: Frame) -> Frame:
         share = min(VALID_SHARE, VALID_USERS / self.state["users"])

@@ -53,7 +53,7 @@ def load_finished_model(
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
     columns: Any = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
     if modality == "chat" or get_family(config).generator_classes:
-        spec = DataSpec(columns, label, task=GENERATION.name, target="values")
+        spec = DataSpec(columns, label, task=GENERATION.name).with_target("values")
         given = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
         return _load_language_model(declare_model_columns(spec, name, given))
     if prompt_format:
@@ -91,7 +91,7 @@ def assemble_classifier(net: nn.Layer, loss: nn.Loss, info: DataInfo, weights: M
 
 def _load_embedding_model(features: Any, kind: PretrainedKind) -> TrainedModel:
     """Return a model whose predictions are the outputs of the encoder."""
-    spec = DataSpec(features, "embedding", missing=("",), target="values", standardize_target=False)
+    spec = DataSpec(features, "embedding", missing=("",), task="regression", standardize_target=False)
     if len(spec.features) > 1:
         raise ConfigError(f"{kind.encoder!r} has no head, and embeds one column; got {list(spec.features)}. Name one.")
     spec = load_encoders(replace(spec, columns={spec.features[0]: kind}), is_finished=True)
@@ -143,7 +143,7 @@ def describe_classifier(spec: DataSpec, names: tuple[Label, ...], problem: str |
     else:
         loss = nn.SoftmaxCrossEntropy()
         labels = LabelMap(names)
-    spec = replace(spec, target=loss.target, standardize_target=False)
+    spec = replace(spec, standardize_target=False).with_target(loss.target)
     spec = attach_task(spec, choose_task(spec, loss))
     target_shape = (1,) if spec.has_steps else (count,) * (labels is None and count > 1)
     return loss, _describe_columns(spec, target_shape, labels)

@@ -100,7 +100,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     if spec.has_answers != (kind in (Chat, Speech)):
         raise ConfigError(
             f'A language model has the task "generation", which no other model has; got {name!r} with the task '
-            f"{spec.task_name or spec.task!r}. Omit the task, or choose another model."
+            f"{spec.shown_task or 'classification'!r}. Omit the task, or choose another model."
         )
     inputs = MODEL_INPUTS[kind.modality]
     unsuited = given.keys() - {field.name for field in fields(kind)}

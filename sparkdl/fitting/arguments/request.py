@@ -212,7 +212,7 @@ def resolve_arguments(
             settings = replace(settings, loss=loss)
         settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
         decisions.append(Decision(GROUPS, {"training": settings.training, "loss": settings.loss}))
-    if settings.loss is not None and data_spec.task == "classification":  # the loss says what the labels are
+    if settings.loss is not None and data_spec.shown_task is None:  # the loss says what the labels are
         data_spec = replace(data_spec, task="classification")
     check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
     return FitRequest(

@@ -28,7 +28,7 @@ from sparkdl.tasks.registry import HISTORY_TASKS, choose_task
 
 ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy", "device")
 COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
-IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # these follow from other settings
+IMPLIED = ("data.dtype", "data.entries", "data.unlabelled")  # these follow from other settings
 
 
 def attribute_settings(decisions: Iterable[Decision]) -> dict[str, Setting]:
@@ -91,7 +91,7 @@ def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:
     for name, key in list_config_keys(type(settings)).items():
         value = getattr(settings, name)
         if name == "task":
-            value = settings.task_name or {"values": "regression"}.get(settings.target)
+            value = settings.shown_task
         table[name] = _dump(value, key.kind)
         is_default = value == get_field_default(settings.__dataclass_fields__[name])
         if is_default and name not in getattr(settings, "_omittable_fields", ()):

@@ -61,7 +61,8 @@ class InferredConfig:
     def from_json(cls, data: DataConfig, record: Mapping[str, Any]) -> InferredConfig:
         """Rebuild the result of `to_json`."""
         stored = {name: record[name] for name in STORED}
-        return cls(data, dict(record["features"]), **stored | {"ambiguous": tuple(record["ambiguous"])})
+        stored["ambiguous"] = tuple(record["ambiguous"])
+        return cls(data, dict(record["features"]), **stored)
 
     @property
     def loss(self) -> str | None:

@@ -100,7 +100,7 @@ def decide(spec: DataSpec, columns: Sequence[ColumnProfile], inference: Inferenc
     Raises:
         DataError: If a column has two plausible readings, or one that the network needs declared.
     """
-    fields = [column.field for column in columns]
+    fields: list[pa.Field] = [column.field for column in columns]
     is_open = takes_guesses(spec, fields)
     guesses: dict[str, _Guess] = {}
     for column in columns:
@@ -127,7 +127,7 @@ def decide(spec: DataSpec, columns: Sequence[ColumnProfile], inference: Inferenc
 
 def _guess_from_format(column: ColumnProfile, spec: DataSpec, inference: Inference) -> _Guess:
     """Recognize periods, ids and dates as numbers, codes, and strings whose format all rows agree on."""
-    field = column.field
+    field: pa.Field = column.field
     if inference.reads_units and not spec.standardize and (period := get_period(field)):
         return _Guess(_describe_periods(period))
     kind: Kind | None = None

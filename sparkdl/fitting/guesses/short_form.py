@@ -165,7 +165,7 @@ def _complete_arguments(
     has_row_labels = options.get("task") == "classification"
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
-        options.setdefault("task", getattr(spec, "task", "classification"))
+        options.setdefault("task", getattr(spec, "task", None) or "classification")
     given = Selection(exclude=excluded, has_split=has_validation_set, has_row_labels=has_row_labels)
     return _infer_call(data, net, options, given, loss, implied, checkpoints)
 

@@ -107,8 +107,9 @@ def follow_parent(
     features = {name: kinds.get(name, plain) for name in spec.features}
     is_table = isinstance(parent.preprocess, TableEncoder)
     network = DEFAULT if is_table else "lstm_classifier" if spec.pad else "cnn" if len(parent.shape) == 3 else "mlp"
-    options = {"columns": {name: kind for name, kind in kinds.items() if kind["kind"] in DECLARED_KINDS}}
-    options |= {"entries": spec.entries, "pad": spec.pad, "label_tasks": config.options.get("label_tasks")}
+    declared = {name: kind for name, kind in kinds.items() if kind["kind"] in DECLARED_KINDS}
+    options: dict[str, Any] = {"columns": declared, "entries": spec.entries, "pad": spec.pad}
+    options["label_tasks"] = config.options.get("label_tasks")
     if not (is_table or given.has_split):
         options["valid_fraction"] = spec.valid_fraction
     if named is not None:

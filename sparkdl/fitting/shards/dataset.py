@@ -72,7 +72,6 @@ from sparkdl.fitting.shards.target_statistics import add_target_statistics
 from sparkdl.nn import Loss
 from sparkdl.nn.zoo.families import CLICK_NETWORKS
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.upgrade import warn_of_obsolete_keys
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
 
@@ -119,7 +118,6 @@ class Dataset:
 def read_data(request: FitRequest) -> Iterator[Dataset]:
     """Lock the checkpoint folder and write the rows to shards, for the duration of a `with` block."""
     with warn_once(), ExitStack() as stack:
-        warn_of_obsolete_keys(request.spec)
         request = adapt_to_columns(request)
         prepared = prepare_spec(request)
         backend = create_backend(request.data, request.workers, request.backend)

@@ -34,5 +34,5 @@ def test_reference_names_every_key() -> None:
     for section in fields(Config):
         kind = next(iter(split_union(hints[section.name])))
         if is_dataclass(kind) and section.name != "model":
-            keys = set(list_config_keys(kind)) - {"defaults_version"}  # which only older files hold
+            keys = set(list_config_keys(kind))
             assert keys == named[section.name], section.name

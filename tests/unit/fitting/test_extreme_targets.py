@@ -10,6 +10,7 @@ import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tuning import ensemble
+from tests.support.defaults import read_with
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -86,7 +87,8 @@ def test_a_mean_is_not_transformed_but_gives_a_warning(loss, caplog):
 
 
 def test_earlier_defaults_keep_plain_standardization():
-    assert isinstance(train(make_rows(), spec={"defaults_version": 2}, epochs=1).model.loss, nn.Standardized)
+    with read_with(transforms_targets=False):
+        assert isinstance(train(make_rows(), epochs=1).model.loss, nn.Standardized)
 
 
 def test_transform_does_not_depend_on_the_workers():

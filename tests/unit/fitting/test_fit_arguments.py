@@ -180,14 +180,14 @@ class TestPython:
         assert model.predict_labels(pa.table({"x": [-0.9, 0.9]})).tolist() == ["left", "right"]
         assert model.predict_labels(pa.table({"x": [0.9, None]})).tolist() == ["right", None]
         with pytest.raises(DataError, match="predict_labels requires a classifier"):
-            fit(table(100), spec=DataSpec(("x",), "v", target="values")).predict_labels(table(9))
+            fit(table(100), spec=DataSpec(("x",), "v", task="regression")).predict_labels(table(9))
 
     def test_fractional_labels_require_regression(self) -> None:
         """Declared regression needs no loss, and fractional class labels are rejected."""
         spec = DataSpec(("x",), "v")
         with pytest.raises(DataError, match=r"column 'v' has \d+ different values, with fractions"):
             fit(table(300), spec=spec)
-        assert fit(table(300), spec=replace(spec, target="values")).classes == ()
+        assert fit(table(300), spec=replace(spec, task="regression")).classes == ()
         stars = pa.table({"x": np.arange(300.0), "v": np.arange(300) % 10 / 2})
         with pytest.raises(DataError, match='task = "regression"'):
             fit(stars, spec=spec)

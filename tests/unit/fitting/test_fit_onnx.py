@@ -20,7 +20,7 @@ from tests.support.onnx_foreign import Foreign
 pytestmark = pytest.mark.long
 
 X = (3 + np.random.default_rng(0).standard_normal((16, 4))).astype(np.float32)
-REGRESSION = sparkdl.DataSpec("x", "y", target="values")
+REGRESSION = sparkdl.DataSpec("x", "y", task="regression")
 
 
 def build_file(tied: bool) -> Any:
@@ -74,7 +74,7 @@ def test_columns_map_to_the_inputs_of_the_file(tied: bool) -> None:
     got = from_onnx(model)
     ids = np.random.default_rng(0).integers(0, 2, (16, 3))
     df = pd.DataFrame({"x": list(X[:, :2]), "ids": list(ids), "y": list(X[:, 2:])})
-    predictions = fit(df, got, sparkdl.DataSpec(["x", "ids"], "y", target="values")).predict(df)
+    predictions = fit(df, got, sparkdl.DataSpec(["x", "ids"], "y", task="regression")).predict(df)
     np.testing.assert_allclose(predictions, outputs(got, np.hstack([X[:, :2], ids], dtype=np.float32)), atol=1e-5)
 
 
@@ -107,7 +107,7 @@ def test_integers_that_the_file_computes_with_are_not_rounded(dtype: str) -> Non
     model = f.build(f.add("Mul", f.add("MatMul", "in", f.weight(2, 2)), gap))
     model.graph.input.extend(helper.make_tensor_value_info(x, TensorProto.INT64, ["N", 1]) for x in ("start", "end"))
     df = pd.DataFrame({"x": list(X[:, :2]), "start": 7, "end": 8, "y": list(X[:, 2:])})
-    spec = sparkdl.DataSpec(["x", "start", "end"], "y", target="values")
+    spec = sparkdl.DataSpec(["x", "start", "end"], "y", task="regression")
     large = df.assign(start=1_700_000_001, end=1_700_000_002)
     small = sparkdl.fit(df, from_onnx(model), spec, training={"epochs": 1, "dtype": dtype})
     if dtype == "float64":

@@ -318,9 +318,7 @@ def test_the_validation_share_is_capped_also_in_a_resumed_fit(monkeypatch, tmp_p
     np.testing.assert_array_equal(fit(rows, checkpoints=tmp_path, **options).predict(NEW), whole.predict(NEW))
 
 
-@pytest.mark.parametrize(
-    "spec", [{"valid_fraction": 0.15}, {"defaults_version": 6}, {"key": "when"}, {"handle_invalid": "skip"}], ids=str
-)
+@pytest.mark.parametrize("spec", [{"valid_fraction": 0.15}, {"key": "when"}, {"handle_invalid": "skip"}], ids=str)
 def test_a_share_that_is_set_or_whose_rows_cannot_be_counted_is_not_capped(spec, monkeypatch):
     monkeypatch.setattr(holdout, "MAX_ROWS", 10)
     assert read(ROWS[:200], spec).spec.valid_fraction == 0.15

@@ -27,6 +27,7 @@ from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.labels import infer_task
 from sparkdl.lake import retrain
 from sparkdl.lake.validation.statistics import classify_columns
+from tests.support.defaults import read_with
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -124,7 +125,6 @@ def test_missing_markers_among_classes_are_skipped_or_refused(marker):
     assert (model.classes, model.data.train_rows) == (("no", "yes"), 8)
     assert model.evaluate(rows) == model.evaluate(rows[rows.y != marker])
     assert marker in read(rows, text=["y"])[0].classes
-    assert marker in read(rows, defaults_version=2)[0].classes
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,8 @@ def test_every_class_is_on_both_sides_for_any_layout(fraction):
     assert info.class_counts == tuple(np.bincount([y for _, y in train]))
     batches = pa.Table.from_pandas(rows[::-1]).to_batches(7)
     assert read(pa.Table.from_batches(batches), workers=3, valid_fraction=fraction)[1:] == (train, valid)
-    _, *old = read(rows, valid_fraction=fraction, defaults_version=2)
+    with read_with(stratifies_split=False):
+        _, *old = read(rows, valid_fraction=fraction)
     assert min(len({y for _, y in side}) for side in old) < 18
 
 
@@ -213,7 +214,9 @@ def test_moved_groups_stay_whole_and_leave_every_class_in_training(seed):
 def test_data_without_rare_classes_is_read_once(caplog):
     caplog.set_level(logging.INFO)
     rows = make_table([0, 1] * 100)
-    assert read(rows, valid_fraction=0.2)[1:] == read(rows, valid_fraction=0.2, defaults_version=2)[1:]
+    with read_with(stratifies_split=False):
+        _, *plain = read(rows, valid_fraction=0.2)
+    assert list(read(rows, valid_fraction=0.2)[1:]) == plain
     assert "again" not in caplog.text
 
 
@@ -421,7 +424,7 @@ def test_spark_decides_number_formats_on_the_driver(spark, caplog):
 @pytest.mark.parametrize("fraction", [0.1, 0.8])
 def test_rare_tags_are_on_both_sides_of_the_split(fraction, key):
     labels = [[0, 1 + k // 3] for k in range(30)] + [[0, 11]] + [[0]] * 60
-    options = {"tags": range(12), "target": "values", "valid_fraction": fraction, "key": key}
+    options = {"tags": range(12), "task": "regression", "valid_fraction": fraction, "key": key}
     _, train, valid = read(make_table(labels), **options)
     assert np.any([y for _, y in train], axis=0).all()
     assert np.any([y for _, y in valid], axis=0).tolist() == [True] * 11 + [False]

@@ -12,6 +12,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.errors import ConfigError, DataError
 from tests.support import releases
+from tests.support.defaults import read_with
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -173,10 +174,12 @@ def test_search_resumes_with_the_defaults_that_it_began_with(tmp_path):
             releases.make_rows(), "tabular", spec, space, sampler="grid", training=ONE_EPOCH, folder=folder
         )
 
-    np.testing.assert_array_equal(search(defaults_version=1).model.params, search().model.params)
+    with read_with(adapts_encodings=False, stratifies_split=False):
+        earlier = search()
+    np.testing.assert_array_equal(earlier.model.params, search().model.params)
 
 
-@pytest.mark.parametrize("name", ["min_category_count", "category_dropout", "defaults_version"])
+@pytest.mark.parametrize("name", ["min_category_count", "category_dropout"])
 def test_negative_options_are_rejected(name):
     with pytest.raises(ConfigError, match=name):
         sparkdl.DataSpec(["x"], "y", **{name: -1})

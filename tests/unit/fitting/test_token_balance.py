@@ -35,6 +35,7 @@ from sparkdl.strategies import AllReduce, Auto, Gossip, ModelAveraging, Paramete
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import ShardWorker
 from sparkdl.train.step import relay
+from tests.support.defaults import read_with
 from tests.support.pretrained import GOLDEN, WORDS
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -232,9 +233,8 @@ def test_the_groups_of_text_pairs_do_not_depend_on_the_worker_count():
     spec = {"features": ["text", "other"], "task": "text_pairs", "columns": {"text": Text(BERT, "lora")}}
     options = {"net": "tabular", "spec": spec, "loss": nn.InBatchContrastive(group_size=16)}
     alone, divided = (fit(workers=workers, **options) for workers in (1, 3))
-    assert (
-        fit(workers=1, **options | {"spec": spec | {"defaults_version": 9}}).params.tobytes() != alone.params.tobytes()
-    )
+    with read_with(balances_tokens=False):
+        assert fit(workers=1, **options).params.tobytes() != alone.params.tobytes()
     assert alone.params.tobytes() == divided.params.tobytes()
 
 
@@ -253,7 +253,7 @@ def test_only_synchronous_fits_with_enough_rows_are_balanced(texts):
     assert not any(can_balance(task, strategy) for strategy in (ModelAveraging(), Gossip(), custom))
     normalized = nn.Sequential([task.model.net, nn.BatchNorm()])
     for changes in (
-        {"info": replace(info, spec=replace(info.spec, defaults_version=9))},
+        {"info": replace(info, spec=info.spec.with_reading(info.spec.reading._replace(balances_tokens=False)))},
         {"info": replace(info, train_counts=(999,))},
         {"training": replace(task.training, batch_size=32)},
         {"model": nn.Model(normalized, task.model.loss, task.model.in_shape)},

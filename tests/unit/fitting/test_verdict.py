@@ -107,7 +107,7 @@ def test_class_baseline_predicts_the_weighted_training_frequencies(caplog):
 )
 @pytest.mark.quick_sample
 def test_each_task_supplies_its_baseline(label, options, expected):
-    spec = options.get("spec", {"target": "values"})
+    spec = options.get("spec", {"task": "regression"})
     verdict = train(label, **options | {"spec": spec}).verdict
     assert {name: verdict.baseline[name] for name in expected} == pytest.approx(expected, rel=1e-5)
     assert verdict.beats_baseline
@@ -132,7 +132,7 @@ def test_a_fit_without_validation_rows_says_so(features):
         ({"callbacks": keep_second_epoch(BestModel), "workers": 2, "strategy": "allreduce"}, 2),
         ({"callbacks": [StopsWithinEpoch()]}, None),
         ({"callbacks": [HalvesWeights()]}, 3),
-        ({"label": "value", "loss": nn.Quantile((0.2, 0.8)), "spec": {"target": "values"}}, 3),
+        ({"label": "value", "loss": nn.Quantile((0.2, 0.8)), "spec": {"task": "regression"}}, 3),
     ],
 )
 @pytest.mark.quick_sample
@@ -160,7 +160,7 @@ def test_the_sample_is_bounded_and_independent_of_the_worker_count(monkeypatch):
 def test_a_gain_must_exceed_chance_on_the_sampled_rows(monkeypatch):
     monkeypatch.setattr(_sample, "MAX_SCORED_ROWS", 50)
     rows = make_rows(2000).assign(weak=lambda rows: 0.3 * rows.a + rows.b)
-    verdict = train("weak", ("a",), rows, valid=None, spec={"target": "values"}, loss="mse").verdict
+    verdict = train("weak", ("a",), rows, valid=None, spec={"task": "regression"}, loss="mse").verdict
     assert 0.92 < verdict.metrics["loss"] / verdict.baseline["loss"] < 0.99
     assert verdict.beats_baseline is False
     assert "chance explains on 50 rows" in verdict.warnings[0]
@@ -168,7 +168,7 @@ def test_a_gain_must_exceed_chance_on_the_sampled_rows(monkeypatch):
 
 def test_many_outputs_are_scored_on_fewer_rows(monkeypatch):
     monkeypatch.setattr(_baseline, "MAX_SCORED_OUTPUTS", 100)
-    verdict = train("value", loss="mse", spec={"target": "values"}, training=ONE_STEP).verdict
+    verdict = train("value", loss="mse", spec={"task": "regression"}, training=ONE_STEP).verdict
     assert "200 validation rows (100 sampled)" in str(verdict)
 
 
@@ -194,7 +194,7 @@ def test_random_labels_give_a_warning(loss, caplog):
 @pytest.mark.quick_sample
 def test_a_column_that_reveals_the_label_is_named_and_an_id_is_not(label, derive, has_valid, caplog):
     rows, valid = (part.assign(outcome=derive(part)) for part in (TRAIN, VALID))
-    spec = {"target": "values"} if label == "value" else {}
+    spec = {"task": "regression"} if label == "value" else {}
     options = {"spec": spec, "training": ONE_STEP, "loss": "mse" if spec else None}
     model = train(label, ("a", "id", "outcome"), rows, valid if has_valid else None, **options)
     assert model.verdict.leaks == ("outcome",)
@@ -217,7 +217,7 @@ def test_the_model_of_a_search_has_a_verdict(label, members):
     model = search(TRAIN, "mlp", spec, space, **options).model
     assert model.verdict.beats_baseline
     assert model.verdict.metrics["loss"] == pytest.approx(model.evaluate(VALID)["loss"], rel=1e-4)
-    assert model.verdict.baseline == pytest.approx(train(label, spec={"target": spec.target}).verdict.baseline)
+    assert model.verdict.baseline == pytest.approx(train(label, spec={"task": spec.task}).verdict.baseline)
 
 
 @pytest.mark.long

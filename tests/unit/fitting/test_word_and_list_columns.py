@@ -6,6 +6,7 @@ import pytest
 
 import sparkdl
 from sparkdl.data.text.words import count_words, split_sentences
+from tests.support.defaults import read_with
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -74,10 +75,11 @@ def test_fits_and_predictions_count_the_cut_lists(net, spec, expected, caplog):
 
 
 @pytest.mark.parametrize(
-    ("version", "options", "trim"), [(None, {}, "start"), (None, {"padding": False}, "none"), (8, {}, "none")]
+    ("skips", "options", "trim"), [(True, {}, "start"), (True, {"padding": False}, "none"), (False, {}, "none")]
 )
-def test_new_fits_skip_the_padding_and_fine_tuning_keeps_the_network(version, options, trim, tmp_path):
-    model = fit(LISTS, LSTM | options, {"defaults_version": version})
+def test_new_fits_skip_the_padding_and_fine_tuning_keeps_the_network(skips, options, trim, tmp_path):
+    with read_with(skips_padding=skips):
+        model = fit(LISTS, LSTM | options, {})
     assert model.model.net.trim == trim
     model.save(tmp_path / "model")
     assert fit(LISTS, LSTM | options, {}, weights=tmp_path / "model").model.net == model.model.net

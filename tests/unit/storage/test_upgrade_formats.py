@@ -1,6 +1,5 @@
 """Format versions of stored files, and their renamed configuration keys."""
 
-import pyarrow as pa
 import pytest
 
 import sparkdl
@@ -29,13 +28,14 @@ def test_stored_keys_get_their_current_names():
     assert (settings["strategy.on_insufficient_slots"], settings["data.share"]) == ("run", 2)
 
 
-@pytest.mark.parametrize(("version", "is_today"), [(10, True), (2, False)])
-def test_a_configuration_with_a_version_keeps_only_its_reading(version, is_today, caplog):
-    rows = pa.table({"x": [-2.0, -1.0, 1.0, 2.0], "y": [0, 0, 1, 1]})
-    model = sparkdl.fit(rows, "mlp", {"features": ["x"], "label": "y", "defaults_version": version}, epochs=1)
-    assert model.data.spec.reading.stratifies_split == is_today
-    assert ("selects only how rows are read" in caplog.text) != is_today
-    assert model.settings["optimizer.name"].value == "muon"
+def test_only_stored_files_may_have_a_version_or_a_target(tmp_path):
+    (tmp_path / "old.toml").write_text('[data]\ntrain = "a.csv"\nfeatures = ["x"]\nlabel = "y"\ndefaults_version = 2\n')
+    assert load(tmp_path / "old.toml").data.spec == sparkdl.DataSpec("x", "y")
+    stored = {"features": ["x"], "label": "y", "target": "values", "defaults_version": 2}
+    assert sparkdl.DataSpec.from_dict(stored) == sparkdl.DataSpec("x", "y", task="regression")
+    for key in ("target", "defaults_version"):
+        with pytest.raises(TypeError, match=key):
+            sparkdl.DataSpec("x", "y", **{key: stored[key]})
 
 
 def test_an_old_key_in_a_configuration_is_unknown():

@@ -74,7 +74,8 @@ def test_only_skewed_ids_get_sparse_updates(path, task):
 
 
 def test_earlier_defaults_keep_dense_updates(task):
-    info = replace(task.info, spec=replace(task.info.spec, defaults_version=6))
+    spec = task.info.spec
+    info = replace(task.info, spec=spec.with_reading(spec.reading._replace(counts_distinct_ids=False)))
     assert replace(task, info=info).sparse_embeddings is None
 
 

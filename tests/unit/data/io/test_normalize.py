@@ -119,10 +119,10 @@ def test_long_text_has_the_same_hash_alone_and_in_a_large_batch():
 
 
 def test_data_spec_accepts_common_python_forms():
-    expected = DataSpec(("a", "b"), "y", key=("id",), numbers=Number(scale="quantile"), target="values")
+    expected = DataSpec(("a", "b"), "y", key=("id",), numbers=Number(scale="quantile"), task="regression")
     for features in (pd.Index(["a", "y", "b"]).drop("y"), np.array(["a", "b"]), {"b", "a"}, iter("ab")):
         assert DataSpec(features, "y", key="id", numbers={"scale": "quantile"}, task="regression") == expected
-    assert replace(expected, target="classes").task == "classification"
+    assert replace(expected, task="classification").target == expected.with_target("classes").target == "classes"
     assert replace(expected, task="classification").target == "classes"
     with pytest.raises(ConfigError, match=r"data\.label .* one column"):
         DataSpec("a", pd.Series([0, 1]))

@@ -65,7 +65,7 @@ def test_duplicates_are_split_proportionally(tmp_path: Path) -> None:
         (SPEC, 1),
         (SPEC, 3),
         (replace(SPEC, weight="weight"), 3),
-        (replace(SPEC, label="price", target="values"), 3),
+        (replace(SPEC, label="price", task="regression"), 3),
         (DataSpec(("size", "weight"), "label", valid_fraction=0.15, standardize=True), 3),
         (DataSpec(("word", "size"), "label", valid_fraction=0.4, numbers=Number(scale="bins", bins=4)), 3),
     ],
@@ -85,7 +85,7 @@ def test_split_and_statistics_ignore_arrival_order(spec: DataSpec, shards: int, 
 @pytest.mark.parametrize("label", ["label", "price"])
 def test_statistics_cover_only_training_rows(label: str, tmp_path: Path) -> None:
     """The result must equal that of an explicit validation column."""
-    spec = replace(SPEC, label=label, target="classes" if label == "label" else "values", weight="weight")
+    spec = replace(SPEC, label=label, task="classification" if label == "label" else "regression", weight="weight")
     spec = replace(spec, min_category_count=1)  # the vocabulary tells which rows were held out
     (_, valid), info = split(TABLE, spec, tmp_path)
     words = info.preprocess.features[0].vocabulary.values.to_pylist()

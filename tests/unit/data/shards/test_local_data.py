@@ -118,7 +118,7 @@ def test_shards_preserve_features_and_labels(tmp_path):
         assert shards.info.labels == LabelMap(("a", "b", "c"))
         assert [by_x[tuple(row)] for row in x.tolist()] == y.tolist()
         assert sorted(w.tolist()) == list(range(600))
-    values = replace(SPEC, target="values", label="id")
+    values = replace(SPEC, task="regression", label="id")
     with spool(data, values, 2, tmp_path) as shards:
         assert shards.info.labels is None
         _, y, _ = rows_of(shards)

@@ -303,7 +303,7 @@ def test_labels_beyond_64_bits_are_rejected():
 
 
 def test_regression_targets_are_stored_exactly():
-    values = replace(SPEC, target="values")
+    values = replace(SPEC, task="regression")
     assert arrays(pack(batch([[1.0], [2.0]], y=pa.array([1, 2])), values)[0])[1] == [1.0, 2.0]
     blocks, stats = pack(batch([[1.0], [2.0]], y=[[0.1, 1.0], [2.0, 3.0]]), values)
     assert arrays(blocks)[1] == [[0.1, 1.0], [2.0, 3.0]]
@@ -476,7 +476,7 @@ def test_large_values_are_valid_if_scaled_into_range():
         assert not pack(data, spec)[1].found
     assert list_problems(pack(data, replace(SPEC, scale=10.0))[1]) == {("x", "too large for float32"): 2}
     values = batch([[1.0]] * 2, y=[1e39, 0.0])
-    assert list_problems(pack(values, replace(SPEC, target="values"))[1]) == {("y", "too large for float32"): 1}
+    assert list_problems(pack(values, replace(SPEC, task="regression"))[1]) == {("y", "too large for float32"): 1}
     assert not pack(values)[1].found
 
 

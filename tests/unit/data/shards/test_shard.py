@@ -41,9 +41,7 @@ def blocks(rows=ROWS, label="int", weight=True, seed=0, shape=(2, 3), block_rows
     }
     columns = {"x": pa.array(x.tolist(), pa.list_(pa.int16())), "y": labels[label], "w": np.arange(rows) / 8}
     table = pa.table(columns)
-    spec = DataSpec(
-        ("x",), "y", "w" if weight else None, shape=shape, target="values" if label == "vector" else "classes"
-    )
+    spec = DataSpec(("x",), "y", "w" if weight else None, shape=shape, task="regression" if label == "vector" else None)
     packed = encode_rows_and_group_by_shard(
         table.to_batches(block_rows), resolve_column_storage(spec, table.schema), Placement.from_rank_count(1)
     )

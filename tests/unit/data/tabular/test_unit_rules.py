@@ -119,11 +119,6 @@ def test_codes_stay_plain_categories():
     assert model.data.preprocess.column_kinds == dict.fromkeys(forms, Category())
 
 
-def test_earlier_defaults_keep_several_units_as_categories():
-    model = fit([f"{n}{'K' * bool(n % 4)}" for n in N], defaults_version=7)
-    assert model.data.preprocess.column_kinds["x"] == Category()
-
-
 def test_a_quarter_is_not_its_first_month():
     model = fit([f"{2000 + n % 20}{'Q1' if n % 3 else '-01'}" for n in N])
     assert len(np.unique(encode(model, "2005Q1", "2005-01"), axis=0)) == 2

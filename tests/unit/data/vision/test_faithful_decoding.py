@@ -17,6 +17,7 @@ from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.pretrained.images import ImageProcessor
+from tests.support.defaults import read_with
 from tests.support.pictures import draw_squares, encode
 from tests.support.pretrained import GOLDEN
 
@@ -153,7 +154,8 @@ def test_palettes_keep_their_indices_unless_they_differ(caplog):
 def test_only_a_classifier_crops(loss, resize, tmp_path):
     files = [encode(image[:, i:]) for i, image in enumerate(PIXELS)]
     assert fit(files, loss=loss).data.spec.resize == resize
-    fit(files, loss=loss, defaults_version=8).save(tmp_path / "model")
+    with read_with(preserves_images=False):
+        fit(files, loss=loss).save(tmp_path / "model")
     assert fit(files, loss=loss, weights=tmp_path / "model").data.spec.resize == "crop"
 
 

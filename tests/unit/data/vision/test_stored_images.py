@@ -19,6 +19,7 @@ from sparkdl.errors import DataError
 from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.case_groups import within
+from tests.support.defaults import read_with
 from tests.support.pictures import decode_image
 from tests.support.pretrained import GOLDEN
 
@@ -110,10 +111,11 @@ DRAWING = FILES["black on transparent"][0]
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("version", "seen"), [({}, (np.rot90(GRAY, -1), GRAY)), ({"defaults_version": 2}, (GRAY, BLACK))]
+    ("options", "seen"), [({}, (np.rot90(GRAY, -1), GRAY)), ({"normalizes_images": False}, (GRAY, BLACK))]
 )
-def test_saved_models_keep_their_decoding(version, seen, tmp_path):
-    fit(**ENCODED, **version).save(tmp_path / "model")
+def test_saved_models_keep_their_decoding(options, seen, tmp_path):
+    with read_with(**options):
+        fit(**ENCODED).save(tmp_path / "model")
     model = sparkdl.load(tmp_path / "model")
     expected = model.predict({"image": [save(pixels) for pixels in seen]})
     np.testing.assert_array_equal(model.predict({"image": [SIDEWAYS, DRAWING]}), expected)
