@@ -234,7 +234,7 @@ def to_dict(config: Config) -> dict[str, Any]:
     """
     table: dict[str, Any] = SCHEMA.dump(config)
     if config.data.spec.task_name is None:
-        del table["data"]["task"]  # the loss implies it
+        table["data"].pop("task", None)  # the loss implies it
     if config.model.name in NETWORK_TASKS and "loss" not in config.given:
         del table["loss"]  # the task has its own
     return table | {OMITTED: list_omitted_keys(config, table)}
