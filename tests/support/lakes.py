@@ -112,7 +112,7 @@ class CheckedTables(Tables):
     def check_data_quality(self, rows: Rows, window: TrainingWindow, reference_statistics: Any) -> DataQualityReport:
         spec = self.config.data.spec
         fresh = rows.fresh
-        names = [*spec.features, spec.label]
+        names = [*spec.features, *spec.label_columns]
         numbers = [n for n in names if pa.types.is_floating(fresh[n].type) or pa.types.is_integer(fresh[n].type)]
         others = [name for name in names if pa.types.is_nested(fresh[name].type) or fresh[name].type == pa.binary()]
         categories = [name for name in names if name not in (*numbers, *others)]
