@@ -104,7 +104,7 @@ class VocabularyGrowth(NamedTuple):
                 new[j, : len(overlaps)] = overlaps @ old[j, :-1]
         elif self.outputs and old.shape[-1:] != new.shape[-1:]:
             new[..., self.zeros] = 0
-            new[(*map(slice, old.shape[:-1]), self.outputs)] = old
+            new[tuple(map(slice, old.shape[:-1]))][..., self.outputs] = old
         else:
             new[tuple(map(slice, old.shape))] = old
 
