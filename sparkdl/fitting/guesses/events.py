@@ -269,7 +269,7 @@ def _find_matches(
         if isinstance(field.kind, Category):
             is_alike = is_text(values.type) or is_integral_type(values.type)
         elif is_text(values.type):
-            is_alike = np.count_nonzero(~np.isnan(field.read_numbers(values))) > len(values.drop_null()) / 2
+            is_alike = bool(np.count_nonzero(~np.isnan(field.read_numbers(values))) > len(values.drop_null()) / 2)
         else:
             is_alike = (is_number(values.type) or is_time_span(values.type)) and not IDENTIFIER_NAME.search(key)
         if is_alike:
