@@ -133,7 +133,10 @@ def remove_unit(texts: pa.Array, unit: str) -> pa.Array:
     """Rewrite the trimmed strings that are amounts in `unit`, in any letter case, as their numbers. Keep the others."""
     is_code = unit.isalpha() and is_currency(unit)  # which is recognized before a number only in its usual spelling
     numbers, units = _split_amounts(pc.replace_substring_regex(texts, f"(?i){unit}", unit) if is_code else texts)
-    return pc.if_else(pc.is_in(_fold_units(units), _fold_units(pa.array([unit]))), numbers, texts)
+    is_known = pc.equal(units, unit).fill_null(False)
+    if pc.not_equal(units, "").true_count > is_known.true_count:  # which spares most requests a millisecond
+        is_known = pc.is_in(_fold_units(units), _fold_units(pa.array([unit])))
+    return pc.if_else(is_known, numbers, texts)
 
 
 def split_affixes(texts: pa.Array, number_format: str) -> tuple[pa.Array, pa.Array]:

@@ -28,7 +28,8 @@ from sparkdl.data.tabular.records import is_lenient
 from sparkdl.errors import DataError
 
 MAX_UNREADABLE = 10  # values that are missing even if an input has no others
-PROBED_VALUES = 256  # of a large batch, whose other values count as readable if all of these are
+COUNTED_VALUES = 8192  # at once, because each call of a parser costs milliseconds
+PROBED_VALUES = 256  # of those, whose other values count as readable if all of these are
 DATED_PATH = re.compile(r"(?i)(?<![\da-z])(19|20)\d\d(\d\d){0,4}(?![\da-z])|(date|day|dt|week|month|year)=")
 
 
@@ -72,14 +73,20 @@ class LenientColumns(NamedTuple):
         present = Counter[str]()
         unreadable = {column.name: Counter[str]() for column in self.columns}
         rows = Counter[str]()  # or events
+        pending: dict[str, list[pa.Array]] = {name: [] for name in unreadable}
         for batch in batches:
             yield batch
             named = match_batch(batch, [column.origin or column.name for column in self.columns])
             for column in self.columns:
                 rows[column.name] += len(values := _select_values(named, column))
                 if is_text(get_logical_type(values.type)):
-                    present[column.name] += self._count(column, values, unreadable[column.name])
+                    pending[column.name].append(decode_arrow_encodings(values).cast(pa.large_string()))
+                if sum(map(len, pending[column.name])) >= COUNTED_VALUES:
+                    present[column.name] += self._count(column, pending[column.name], unreadable[column.name])
+                    pending[column.name] = []
         for column, counts in zip(self.columns, unreadable.values(), strict=True):
+            if pending[column.name] and rows[column.name] > MAX_UNREADABLE:
+                present[column.name] += self._count(column, pending[column.name], counts)
             has_other_form = len(counts) > MAX_UNREADABLE and 2 * counts.total() > present[column.name]
             # One repeated word may stand for a missing value, so it counts only if it fills most of the rows.
             if has_other_form or (not is_part and counts.total() > max(MAX_UNREADABLE, rows[column.name] / 2)):
@@ -91,7 +98,7 @@ class LenientColumns(NamedTuple):
                     f"{next(iter(counts))[:40]!r}. Write the values {form}, or replace them by nulls."
                 )
 
-    def _count(self, column: TableColumn, values: pa.Array, unreadable: Counter[str]) -> int:
+    def _count(self, column: TableColumn, parts: list[pa.Array], unreadable: Counter[str]) -> int:
         """Return the number of values that are not missing, and add those that cannot be read to `unreadable`."""
 
         def select_unreadable(texts: pa.Array) -> list[str]:
@@ -100,7 +107,7 @@ class LenientColumns(NamedTuple):
             return list(texts.filter(pa.array(problems.bad)).to_pylist())
 
         markers = (*self.missing, *getattr(column.kind, "markers", ()))
-        texts = trim_and_mask_missing(decode_arrow_encodings(values), markers).drop_null()
+        texts = trim_and_mask_missing(pa.concat_arrays(parts), markers).drop_null()
         choose = np.random.default_rng(0).choice
         if len(texts) <= PROBED_VALUES or select_unreadable(texts.take(choose(len(texts), PROBED_VALUES))):
             for text in select_unreadable(texts):

@@ -116,7 +116,7 @@ def _encode(values: Array, keeps_integers: bool) -> Array:
 def _estimate_chances(sample: Array) -> Array:
     """Return for each column of a sample (N, D) the probability that two different rows agree in it."""
     counts = (np.unique(values, return_counts=True)[1] for values in sample.T)
-    return np.array([(each * (each - 1)).sum() for each in counts]) / (len(sample) * (len(sample) - 1))
+    return np.array([(each * (each - 1)).sum() / (len(sample) * (len(sample) - 1)) for each in counts])
 
 
 def _is_counter(sample: Array, column: int, rows: int) -> bool:
