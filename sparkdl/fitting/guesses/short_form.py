@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from sparkdl._base.credentials import redact
@@ -165,8 +166,10 @@ def _complete_arguments(
     has_row_labels = options.get("task") == "classification"
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
-        options.setdefault("task", getattr(spec, "task", None) or "classification")
+        options.setdefault("task", getattr(spec, "task", "classification"))
     given = Selection(exclude=excluded, has_split=has_validation_set, has_row_labels=has_row_labels)
+    if has_own_task:  # a DataSpec that names no task means classification
+        given = given._replace(task="classification")
     return _infer_call(data, net, options, given, loss, implied, checkpoints)
 
 
@@ -233,7 +236,7 @@ def _infer_call(
     roles = {key: value for key, value in arguments.items() if key in ROLES}
     draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
-    task = arguments.get("task")
+    task = arguments.get("task") or given.task
     if task is None and (loss is not None or is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
         arguments |= {"task": task} if loss is None else {}
@@ -248,8 +251,18 @@ def _infer_call(
     is_matrix = data.is_matrix or (vectors and vectors.issuperset(given.features))
     width = MAX_MATRIX_WIDTH if is_matrix and not given.has_scaling else 0
     given = given._replace(max_table_width=width, finds_words=source.path is None)
+    open_candidates = partial(source.open_candidates, draft, given.features, given.exclude, request_tags(draft, given))
+    if lacks_label(draft):
+        names = open_candidates().column_names
+        raise ConfigError(
+            f"fit needs the column to predict; got no label. Pass label=..., with one of "
+            f"{format_names(names)}.{advise_on_header((), names) if source.path else ''}"
+        )
     section = DataConfig(draft, source.path or "")
-    inferred = restore_config(checkpoints, section, given) or _infer_config(source, section, given)
+    if (inferred := restore_config(checkpoints, section, given)) is None:
+        candidates = open_candidates()
+        with source.supervise():
+            inferred = infer_config(candidates, section, given)
     chosen = inferred.spec_arguments
     if "task" in chosen and not given.has_row_labels:  # a spec or the classes only imply classification
         arguments["task"] = chosen["task"]
@@ -263,18 +276,6 @@ def _infer_call(
     call = call._replace(inferred=inferred, keeps_recipe=_has_recipe(network or inferred.network))
     call = _explain(call, INFERRED, options, net, loss, inferred.skipped)
     return call._replace(choices=[*call.choices, inferred.format_overrides(is_folder=bool(implied))])
-
-
-def _infer_config(source: Source, data: DataConfig, given: Selection) -> InferredConfig:
-    candidates = source.open_candidates(data.spec, given.features, given.exclude, request_tags(data.spec, given))
-    if lacks_label(data.spec):
-        names = candidates.column_names
-        raise ConfigError(
-            f"fit needs the column to predict; got no label. Pass label=..., with one of "
-            f"{format_names(names)}.{advise_on_header((), names) if source.path else ''}"
-        )
-    with source.supervise():
-        return infer_config(candidates, data, given)
 
 
 def _has_recipe(network: str | None) -> bool:
