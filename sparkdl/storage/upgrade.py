@@ -382,8 +382,10 @@ def _recover_inferred(about: Mapping[str, Any]) -> dict[str, Any] | None:
         return None
     spec = data["spec"]
     plain = {"kind": "other" if spec.get("image", "none") == "none" else "image"}
+    vectors = {entry: name for name, entries in spec.get("entries", {}).items() for entry in entries}
+    features = dict.fromkeys(vectors.get(name, name) for name in settings["data.features"])
     kinds = {}
-    for name in settings["data.features"]:
+    for name in features:
         if (kind := settings.get(f"data.columns.{name}.kind")) in INFERRED_KINDS:
             values = {key: settings.get(f"data.columns.{name}.{key}") for key in INFERRED_KINDS[kind]}
             kinds[name] = {"kind": kind} | {key: value for key, value in values.items() if value is not None}
@@ -394,7 +396,7 @@ def _recover_inferred(about: Mapping[str, Any]) -> dict[str, Any] | None:
     named = (settings.get("model") or {}).get("model.name")
     has_tags = bool(spec.get("tags")) or settings.get("loss.name") == "binary_cross_entropy"
     return {
-        "features": [(name, kinds.get(name, plain)) for name in settings["data.features"]],
+        "features": [(name, kinds.get(name, plain)) for name in features],
         "skipped": {},
         "regression": spec.get("target") == "values" and not has_tags,
         "multilabel": has_tags,

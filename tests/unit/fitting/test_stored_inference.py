@@ -40,6 +40,13 @@ def test_resuming_guesses_nothing(is_upgraded, tmp_path, monkeypatch):
         assert (resumed.history[0], len(resumed.history)) == (first.history[0], epochs)
 
 
+def test_an_upgraded_run_on_a_matrix_resumes(tmp_path):
+    arrays = np.column_stack([X, X**2]), np.eye(3)[np.arange(60) % 3]
+    first = fit(arrays, label=None, checkpoints=tmp_path)
+    forget_inference(tmp_path)
+    assert fit(arrays, label=None, checkpoints=tmp_path, epochs=2).history[0] == first.history[0]
+
+
 @pytest.mark.parametrize("changed", [{}, {"exclude": "z"}, {"exclude": "a", "net": "mlp"}], ids=str)
 def test_other_settings_are_another_run(changed, tmp_path):
     fit(TABLE, checkpoints=tmp_path, exclude="a")
