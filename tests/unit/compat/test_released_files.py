@@ -135,7 +135,8 @@ def test_retraining_continues_from_the_production_version(release, tmp_path, spa
 
 @pytest.fixture
 def recorded_holdout(release, monkeypatch):
-    """Choose and order the rows as the releases before 0.10.0 did, so that the next version equals the recorded one."""
+    """Choose, order and clip the rows as the release did, so that the next version equals the recorded one."""
+    monkeypatch.setattr("sparkdl.data.tabular.kinds.numeric.NumberFeatureEncoder.extend", lambda self, stats: self)
     if release in SINCE_0_10:
         return
 
