@@ -263,6 +263,9 @@ def _infer_call(
         candidates = open_candidates()
         with source.supervise():
             inferred = infer_config(candidates, section, given)
+        resumed = read_resumed_settings(checkpoints).get("data.features", ())
+        if not given.features and {*resumed} == {*inferred.features}:  # which the run has named in its own order
+            inferred = replace(inferred, features={name: inferred.features[name] for name in resumed})
     chosen = inferred.spec_arguments
     if "task" in chosen and not given.has_row_labels:  # a spec or the classes only imply classification
         arguments["task"] = chosen["task"]

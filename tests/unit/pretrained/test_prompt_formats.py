@@ -126,7 +126,7 @@ def test_a_checkpoint_reads_its_answers_as_its_release_did(release, tmp_path, mo
         train("a" if release == "0.7.0" else "a\n", 1)  # 0.7.0 trimmed the answers
     for path in tmp_path.glob("steps/step-*/state.json"):
         state = json.loads(path.read_text())
-        del state["crc32"], state["about"]["settings"]["run"]
+        del state["crc32"], state["about"]["settings"]["run"], state["about"]["inferred"]
         state["about"]["settings"]["data.revision"] = 3 if release == "0.7.0" else 4
         path.write_bytes(encode_checksummed_json(state, allow_nan=True))
     assert [len(train("a\n", epochs).history) for epochs in (2, 3)] == [2, 3]
