@@ -22,7 +22,7 @@ from sparkdl._base.fields import check_choice
 from sparkdl._base.resources import available_cpus
 from sparkdl._base.typing import Array
 
-DEFAULT_DEVICE: Device = "cpu"  # of a model on which `with_device` has not been called
+DEFAULT_DEVICE: Device = "cpu"  # of a stage on which `setDevice` has not been called
 START_OPERATIONS = 5e11  # what one core computes while PyTorch and CUDA start
 MIN_ROW_OPERATIONS = 5e7  # a cheaper row takes longer to read than to score
 MAX_THREADS = 32

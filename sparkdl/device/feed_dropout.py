@@ -40,7 +40,7 @@ class DeviceCategoryDropout:
 
     def apply(self, x: Tensor, row_keys: Tensor, draw_keys: Tensor, c: Pass) -> Tensor:
         """Return a copy of float64 rows x (N, width) with hidden values."""
-        draws = _mix64(row_keys[:, None] + draw_keys)
+        draws = mix_signed(row_keys[:, None] + draw_keys)
         is_drawn = (draws ^ SIGN) < self._thresholds
         x = torch.where(is_drawn.float() @ self._effects > 0, x.clamp(*self._limits), x)
         for feature, at in self._later.blurred:
@@ -50,7 +50,7 @@ class DeviceCategoryDropout:
         return x
 
 
-def _mix64(z: Tensor) -> Tensor:
+def mix_signed(z: Tensor) -> Tensor:
     """Compute `mix64` on int64 values, whose right shift fills in the sign."""
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, None)):
         z = z ^ ((z >> shift) & ((1 << 64 - shift) - 1))

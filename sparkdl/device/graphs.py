@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from sparkdl.device.passes import replace_entries
-from sparkdl.device.runtime import measure_memory, use_exact_float32
+from sparkdl.device.runtime import get_stream, measure_memory, use_exact_float32
 from sparkdl.errors import TrainingError
 
 Values = Sequence[tuple[Any, ...]]  # tuples of arrays or tensors, and of hashable values
@@ -152,7 +152,7 @@ class GraphCache:
         self._pool = self._pool or torch.cuda.graph_pool_handle()
         graph = torch.cuda.CUDAGraph()
         torch.cuda.current_stream().synchronize()
-        with torch.cuda.stream(_get_capture_stream(self._device)):
+        with torch.cuda.stream(get_stream(self._device, "capture")):
             graph.capture_begin(self._pool, capture_error_mode="thread_local")  # other threads pin batches meanwhile
             try:
                 outcome = call()
@@ -177,9 +177,3 @@ class GraphCache:
                 "and report this fault."
             )
         self._is_verified = True
-
-
-@functools.cache
-def _get_capture_stream(device: torch.device) -> torch.cuda.Stream:
-    """Return the same stream for all captures, because cuBLAS keeps a workspace for each stream."""
-    return torch.cuda.Stream(device)

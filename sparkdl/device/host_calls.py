@@ -20,6 +20,7 @@ from sparkdl._base.device_jobs import identify_weights
 from sparkdl._base.inputs import concatenate_padded
 from sparkdl._base.logs import question
 from sparkdl._base.typing import Array
+from sparkdl.data.shards.reader import Batch
 from sparkdl.device import checks
 from sparkdl.device.generation.engine import DeviceEngine
 from sparkdl.device.lowering import run_loss
@@ -58,9 +59,7 @@ class DeviceModel:
             self.is_compared = True
         return network
 
-    def open_for_training(
-        self, model: Model, params: Array, flat: Tensor, batch: tuple[Array, Array, Array | None], ctx: Ctx
-    ) -> DeviceNetwork:
+    def open_for_training(self, model: Model, params: Array, flat: Tensor, batch: Batch, ctx: Ctx) -> DeviceNetwork:
         """Do as `open_network` does, and decide the precision "auto" on the first batch."""
         network = self.open_network(model, params, flat, batch[0])
         if model.precision != "auto" or self.is_bfloat16 is not None or not len(batch[0]):
@@ -116,14 +115,7 @@ class DeviceModel:
             return self._engine[1]
 
     def accumulate_gradients(
-        self,
-        model: Model,
-        params: Array,
-        grad: Array,
-        batch: tuple[Array, Array, Array | None],
-        ctx: Ctx,
-        objective: Objective | None,
-        first: bool,
+        self, model: Model, params: Array, grad: Array, batch: Batch, ctx: Ctx, objective: Objective | None, first: bool
     ) -> tuple[BatchLossTotals, Array]:
         """Run `Model.accumulate_gradients`. If the memory runs out, the batch is halved where that is possible."""
         x, y, w = batch
@@ -160,14 +152,7 @@ class DeviceModel:
             _store(network.backward(z, upload(dz, self.device).to(z.dtype), leaves, len(z), c), grad, first)
 
     def _run_pass(
-        self,
-        model: Model,
-        params: Array,
-        grad: Array,
-        batch: tuple[Array, Array, Array | None],
-        ctx: Ctx,
-        objective: Objective | None,
-        first: bool,
+        self, model: Model, params: Array, grad: Array, batch: Batch, ctx: Ctx, objective: Objective | None, first: bool
     ) -> tuple[BatchLossTotals, Array]:
         x, y, w = batch
         flat = upload(params, self.device)

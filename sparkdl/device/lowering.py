@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -13,9 +13,10 @@ from torch import Tensor
 from sparkdl._base.typing import Array
 from sparkdl.device.applications import look_up_type
 from sparkdl.device.passes import HostRows, Pass, Rows, to_numpy, upload
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Layer
-from sparkdl.nn.losses.basic import Loss
+from sparkdl.nn.losses.basic import Loss, check_target_count
 from sparkdl.nn.model import Objective
 from sparkdl.nn.param_tree import is_buffer, iter_parameters, map_parameters
 
@@ -68,10 +69,10 @@ def run_layer(layer: Layer, p: Tensors, x: Rows, c: Pass) -> Tensor:
 def run_loss(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
     """Compute a loss's sums for outputs z in the parameters' type. y holds int64 classes or float64 values."""
     kind: type = type(loss)
-    if (function := find_lowering(kind)) is not None:
-        sums: LossSums = function(loss, z, y, w, c)
-        return sums
-    return run_loss_on_host(loss, z, y, w, c)
+    if (function := find_lowering(kind)) is None:
+        return run_loss_on_host(loss, z, y, w, c)
+    _check_batch(cast(Loss, loss), z, y, w)
+    return cast(LossSums, function(loss, z, y, w, c))
 
 
 def run_loss_on_host(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
@@ -81,6 +82,14 @@ def run_loss_on_host(loss: Loss | Objective, z: Tensor, y: Tensor, w: Tensor | N
     sums = z.new_tensor([total, weight], dtype=torch.float64)
     linear = (z * upload(dz, c.device)).sum()  # has the gradient dz
     return _WithValue.apply(linear, sums[0]), sums[1]
+
+
+def _check_batch(loss: Loss, z: Tensor, y: Tensor, w: Tensor | None) -> None:
+    """Refuse the shapes that the NumPy version refuses, some of which would broadcast."""
+    loss.check_shapes(tuple(z.shape[1:]), target_shape=tuple(y.shape[1:]))
+    check_target_count(type(loss).__name__, z, y)
+    if w is not None and w.shape != (len(z),):
+        raise InvalidValueError(f"Sample weights must have shape ({len(z)},), one for each row; got {tuple(w.shape)}.")
 
 
 def _overrides_private(kind: type, name: str) -> bool:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -85,7 +85,9 @@ class DeviceNetwork:
         """Return the raw outputs. Floats have the parameters' type."""
         if isinstance(x, Tensor) and not isinstance(self.model.in_shape, Inputs):
             x = x.to(self.dtype)
-        with self._use_precision():
+        is_half = self.product_dtype in HALVES
+        # A graph would freeze autocast's cache.
+        with torch.autocast(self.device.type, self.product_dtype, cache_enabled=False) if is_half else nullcontext():
             z = run_layer(self.model.net, p, x, c)
         is_exact = getattr(self.model.net, "output_dtype", "") or not z.is_floating_point()
         return z if is_exact and z.dtype not in HALVES else z.to(self.dtype)
@@ -124,14 +126,6 @@ class DeviceNetwork:
             value = upload(np.asarray(self.model.layout.constants[name]), self.device)
             self.constants[name] = value.to(self.product_dtype if self._is_rounded(name) else self.dtype)
         return self.constants[name]
-
-    @contextmanager
-    def _use_precision(self) -> Iterator[None]:
-        if self.product_dtype not in HALVES:
-            yield
-            return
-        with torch.autocast(self.device.type, self.product_dtype, cache_enabled=False):  # a graph would freeze it
-            yield
 
 
 def _concatenate(parts: list[Tensor], dtype: torch.dtype, device: torch.device) -> Tensor:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from typing import Literal
 
 import torch
 
@@ -60,6 +62,12 @@ def use_exact_float32() -> Iterator[None]:
         with _precision_lock:
             for backend, precision in zip(backends, _precisions.pop(), strict=True):
                 backend.fp32_precision = precision
+
+
+@functools.cache
+def get_stream(device: torch.device, purpose: Literal["capture", "copy"]) -> torch.cuda.Stream:
+    """Return the same stream for all calls with a purpose, because cuBLAS keeps a workspace for each stream."""
+    return torch.cuda.Stream(device)
 
 
 def measure_memory(device: torch.device) -> tuple[int, int]:

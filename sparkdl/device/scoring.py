@@ -6,7 +6,6 @@ alone. The device thus computes while the other threads prepare, upload and deco
 
 from __future__ import annotations
 
-import functools
 import logging
 import math
 import threading
@@ -26,7 +25,7 @@ from sparkdl._base.typing import Array
 from sparkdl.device.graphs import GraphCache, Outcome, PackedValues
 from sparkdl.device.network import DeviceNetwork
 from sparkdl.device.passes import MIN_BUCKET, HostRows, Stage, round_up, upload
-from sparkdl.device.runtime import hold_device, measure_memory, release_memory
+from sparkdl.device.runtime import get_stream, hold_device, measure_memory, release_memory
 from sparkdl.device.transformer.attention import has_flash_kernel
 from sparkdl.device.transformer.blocks import get_head_size
 from sparkdl.device.transformer.models import _count_positions
@@ -293,16 +292,11 @@ def _upload_aside(packed: PackedValues, device: torch.device) -> PackedValues:
     """Copy a batch on a stream of its own, while the device still computes the previous one."""
     if device.type != "cuda" or not len(packed.data):
         return packed
-    with torch.cuda.stream(stream := _get_copy_stream(device)):
+    with torch.cuda.stream(stream := get_stream(device, "copy")):
         data = packed.data.to(device, non_blocking=True)
     torch.cuda.current_stream().wait_stream(stream)
     data.record_stream(torch.cuda.current_stream())
     return packed._replace(data=data)
-
-
-@functools.cache
-def _get_copy_stream(device: torch.device) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)
 
 
 def _count_live_values(layer: Any, shape: Any) -> float:

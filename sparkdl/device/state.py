@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import torch
-from torch import Tensor
 
 from sparkdl._base.typing import Array
 from sparkdl.device.passes import upload
@@ -40,14 +39,10 @@ class DeviceState:
             run.lend("opt_state", self._download_slots)
 
     def _download_params(self, params: Array) -> None:
-        _download(self.params, params)
+        torch.from_numpy(params).copy_(self.params)
 
     def _download_slots(self, state: dict[str, Array]) -> None:
         for name, slot in self.slots.items():
-            _download(slot, state[name])
+            torch.from_numpy(state[name]).copy_(slot)
         if LAST_STEP in state and self._ema_decay:
             state[LAST_STEP].fill(self._run.step)
-
-
-def _download(tensor: Tensor, array: Array) -> None:
-    torch.from_numpy(array).copy_(tensor)

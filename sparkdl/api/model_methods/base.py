@@ -9,7 +9,6 @@ from typing import Any, Self, cast
 
 import numpy as np
 
-from sparkdl._base.device_jobs import DEFAULT_DEVICE, ScoringOptions
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.verdict import Verdict
@@ -45,8 +44,6 @@ class ModelBase:
     _loaded_module: Any = field(default=None, kw_only=True)  # likewise from `from_pretrained`; `fit` does not import it
 
     def __post_init__(self) -> None:
-        if DEFAULT_DEVICE != "cpu" and self.model.device == "cpu" and self.model.scoring is None:
-            object.__setattr__(self, "model", replace(self.model, device=DEFAULT_DEVICE, scoring=ScoringOptions()))
         data = set_encoder_precision(self.data, self.model.precision)
         object.__setattr__(self, "data", set_encoder_device(data, self.model.device, self.model.scoring))
         has_threshold = self.data.threshold is not None

@@ -21,8 +21,9 @@ from sparkdl.apps.anomalies.network import (
     DenoisingLoss,
     draw_noise_key,
 )
-from sparkdl.data.shards.hashing import GOLDEN, LAST_SHIFT, MIX_ROUNDS, mix64
+from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.tabular.vocabulary import UNSEEN
+from sparkdl.device.feed_dropout import mix_signed
 from sparkdl.device.layers.tabular import look_up, read_rows
 from sparkdl.device.losses.predictions import predicts
 from sparkdl.device.losses.sums import sum_losses
@@ -94,17 +95,9 @@ def _draw_uniform(x: Tensor, count: int, c: Pass) -> Tensor:
     (key,) = c.stage_context(lambda ctx: (draw_noise_key(ctx).view(np.int64),))
     word_keys = mix64(GOLDEN * np.arange(1, x.shape[1] + 1, dtype=np.uint64))
     counters = GOLDEN * np.arange(1, (count + 1) // 2 + 1, dtype=np.uint64)
-    rows = _mix(_mix(x.view(torch.int64) ^ c.tensor(word_keys.view(np.int64))).sum(1, keepdim=True))
-    bits = _mix(_mix(rows ^ key) + c.tensor(counters.view(np.int64))).view(torch.int32)[:, :count]
+    rows = mix_signed(mix_signed(x.view(torch.int64) ^ c.tensor(word_keys.view(np.int64))).sum(1, keepdim=True))
+    bits = mix_signed(mix_signed(rows ^ key) + c.tensor(counters.view(np.int64))).view(torch.int32)[:, :count]
     return (((bits >> 9) & (2**23 - 1)).float() + 0.5) * 2.0**-23
-
-
-def _mix(z: Tensor) -> Tensor:
-    """Compute `mix64` with signed integers, whose right shift copies the sign bit."""
-    for shift, factor in (*MIX_ROUNDS, (LAST_SHIFT, None)):
-        z = z ^ ((z >> int(shift)) & (2 ** (64 - int(shift)) - 1))
-        z = z if factor is None else z * int(factor.view(np.int64))
-    return z
 
 
 @lowers(DenoisingLoss)

@@ -40,7 +40,6 @@ from sparkdl.data.io.spark_intervals import list_duration_features, restore_inte
 from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, merge_metadata
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.io.unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
-from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
 from sparkdl.data.layouts.examples import Examples, list_examples, list_telling_columns
 from sparkdl.data.layouts.matching import Listing
@@ -65,8 +64,6 @@ from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
 from sparkdl.storage.location import EMPTY_MARKER, Location, find_nested_table
-
-log = get_reader_logger(__name__)
 
 FOLDER_FORMAT = "folder of examples"  # one file per row
 BATCH_ROWS = 10_000

@@ -13,7 +13,7 @@ from torch import Tensor
 from sparkdl._base.typing import Array
 from sparkdl.device.generation.arithmetic import TorchArithmetic
 from sparkdl.device.generation.cache import Cache, PromptBlocks, StepBlocks, move_entries
-from sparkdl.device.generation.weights import DeviceMemory, DeviceWeights, iter_passes, list_indices
+from sparkdl.device.generation.weights import DeviceMemory, DeviceWeights, iter_passes
 from sparkdl.device.graphs import Outcome, PackedValues
 from sparkdl.device.passes import Pass, to_numpy, upload
 from sparkdl.device.transformer.packing import Packing, pad_to
@@ -21,6 +21,7 @@ from sparkdl.errors import SparkdlError
 from sparkdl.nn.generation import fill_gaps
 from sparkdl.nn.search import Request, Sequences
 from sparkdl.nn.selection import Selection
+from sparkdl.ops.packed_histories import concat_ranges
 
 STEPS = 8  # between two reads by the host
 MIN_ROWS = 8  # of a graph
@@ -114,8 +115,8 @@ class DeviceDecoding:
         """Fill the next places of the cache. A row's other beams copy the first one's entries after the first step."""
         shape, device = self._cache.shape, self._weights.device
         places = len(self._active) + np.arange(len(rows))
-        own = upload(list_indices(places * shape.beams * shape.length, self._request.lengths[rows]), device)
-        cross = upload(list_indices(places * shape.source_length, self._counts[rows]), device)
+        own = upload(concat_ranges(places * shape.beams * shape.length, self._request.lengths[rows]), device)
+        cross = upload(concat_ranges(places * shape.source_length, self._counts[rows]), device)
         create = partial(PromptBlocks, cache=self._cache, own_indices=own, cross_indices=cross)
         memory = None if self._memory is None else self._memory.select(rows)
         h = self._weights.read_prompts(self._request.pad_prompts(rows), memory, create)

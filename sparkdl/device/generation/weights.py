@@ -22,6 +22,7 @@ from sparkdl.nn.layers.encoder_decoder import select_encoder
 from sparkdl.nn.layers.speech import SpeechDecoder
 from sparkdl.nn.param_tree import iter_parameters, map_parameters
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.ops.packed_histories import concat_ranges
 
 PASS_TOKENS = 32_768
 SAMPLED_WEIGHTS = 4096
@@ -57,11 +58,6 @@ def choose_dtype(net: Any, p: Params, precision: str, stored: str, device: torch
     dtype = usable.get(stored, torch.float32)
     sample = torch.tensor(W.flat[:SAMPLED_WEIGHTS])
     return dtype if sample.to(dtype).float().equal(sample) else torch.float32
-
-
-def list_indices(starts: Array, counts: Array) -> Array:
-    """Concatenate the ranges with these starts and lengths."""
-    return np.asarray(np.repeat(starts - np.cumsum(counts) + counts, counts) + np.arange(counts.sum()))
 
 
 def iter_passes(sizes: Array, tokens: int) -> Iterator[slice]:
@@ -129,7 +125,7 @@ class DeviceWeights:
 
     def _pack(self, memory: DeviceMemory) -> tuple[Tensor, Packing]:
         packing = pack_lengths(self.net, Bounds(int(memory.counts.max()), True), memory.counts)
-        indices = pad_to(list_indices(memory.starts, memory.counts), len(packing.owners))
+        indices = pad_to(concat_ranges(memory.starts, memory.counts), len(packing.owners))
         return memory.states.index_select(0, upload(indices, self.device)), self._upload(packing)
 
     def _upload(self, packing: Packing) -> Any:

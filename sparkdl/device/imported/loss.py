@@ -14,7 +14,6 @@ from sparkdl.device.imported.graph import compute_outputs
 from sparkdl.device.lowering import LossSums, lowers
 from sparkdl.device.passes import Pass
 from sparkdl.nn.layer import Ctx
-from sparkdl.nn.losses.basic import check_target_count
 from sparkdl.nn.losses.graph import GraphLoss, get_counted_graph
 from sparkdl.nn.operators.packing import split_outputs
 
@@ -24,8 +23,6 @@ CONTEXT = Ctx(rng=np.random.default_rng(0))
 
 @lowers(GraphLoss)
 def _sum_graph_loss(loss: GraphLoss, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    loss.check_shapes(tuple(z.shape[1:]), target_shape=tuple(y.shape[1:]))
-    check_target_count("GraphLoss", z, y)
     y = _shape_targets(loss, y, z.shape[1], c)
     if len(z) and not loss.trims_padding:
         return _sum_rows(loss, z, y, w, c)

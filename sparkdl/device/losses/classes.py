@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from sparkdl.device.losses.sums import check_batch, scale_weights, sum_losses, sum_rows, sum_weights
+from sparkdl.device.losses.sums import scale_weights, sum_losses, sum_rows, sum_weights
 from sparkdl.device.lowering import LossSums, lowers
 from sparkdl.device.passes import Pass
 from sparkdl.errors import InvalidValueError
@@ -18,7 +18,6 @@ from sparkdl.nn.losses.vector import KLDivergence
 
 @lowers(SoftmaxCrossEntropy)
 def _cross_entropy(loss: SoftmaxCrossEntropy, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     if loss.ignore_index is not None:
         is_kept = y != loss.ignore_index
         w = scale_weights(w, is_kept)
@@ -37,7 +36,6 @@ def _cross_entropy(loss: SoftmaxCrossEntropy, z: Tensor, y: Tensor, w: Tensor | 
 
 @lowers(Focal)
 def _focal(loss: Focal, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     labels = _check_labels(y, z.shape[1], c)
     if loss.class_weights is not None:
         classes = SoftmaxCrossEntropy(class_weights=loss.class_weights).build_class_weights(z.shape[1])
@@ -49,7 +47,6 @@ def _focal(loss: Focal, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> Loss
 
 @lowers(Hinge)
 def _hinge(loss: Hinge, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     labels = _check_labels(y, z.shape[1], c)[:, None]
     violation = (loss.margin - z.gather(1, labels) + z).relu().scatter(1, labels, 0.0)
     return sum_losses((violation.square() if loss.squared else violation).mean(1), w)
@@ -57,7 +54,6 @@ def _hinge(loss: Hinge, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> Loss
 
 @lowers(BinaryCrossEntropy)
 def _binary_cross_entropy(loss: BinaryCrossEntropy, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     y = y.to(z.dtype).reshape(z.shape)
     c.require(y.clamp(0, 1) == y, "BinaryCrossEntropy takes targets in [0, 1]. Use SoftmaxCrossEntropy or MSE instead.")
     return sum_losses(F.binary_cross_entropy_with_logits(z, y, reduction="none"), w)
@@ -65,7 +61,6 @@ def _binary_cross_entropy(loss: BinaryCrossEntropy, z: Tensor, y: Tensor, w: Ten
 
 @lowers(BinaryHinge)
 def _binary_hinge(loss: BinaryHinge, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     y = y.to(z.dtype).reshape(z.shape)
     c.require((y == 0) | (y == 1), "BinaryHinge takes targets 0 and 1. Map the labels to these values.")
     violation = (loss.margin - (2 * y - 1) * z).relu()
@@ -74,7 +69,6 @@ def _binary_hinge(loss: BinaryHinge, z: Tensor, y: Tensor, w: Tensor | None, c: 
 
 @lowers(KLDivergence)
 def _kl_divergence(loss: KLDivergence, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     y = y.to(z.dtype)
     is_valid = (y >= 0).all(1) & ((y.sum(1) - 1).abs() <= 1e-3)
     c.require(is_valid, "KLDivergence takes rows of probabilities that sum to 1. Normalize the targets.")

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.linalg import vector_norm
 
-from sparkdl.device.losses.sums import check_batch, sum_losses
+from sparkdl.device.losses.sums import sum_losses
 from sparkdl.device.lowering import LossSums, lowers
 from sparkdl.device.passes import Pass
 from sparkdl.nn.losses.contrastive import ABSENT, MIN_NORM, InBatchContrastive
@@ -19,7 +19,6 @@ from sparkdl.nn.losses.vector import CosineDistance
 
 @lowers(CosineDistance)
 def _cosine_distance(loss: CosineDistance, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     a, b = (v[..., None].flatten(1) for v in (z, y.to(z.dtype)))
     norms = vector_norm(b, dim=1, keepdim=True)
     return sum_losses(1 - (F.normalize(a, eps=loss.eps) * (b / norms.where(norms != 0, 1))).sum(1), w)
@@ -27,7 +26,6 @@ def _cosine_distance(loss: CosineDistance, z: Tensor, y: Tensor, w: Tensor | Non
 
 @lowers(Triplet)
 def _triplet(loss: Triplet, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     vectors = z.flatten(1).unflatten(1, (3, -1))
     differences = vectors[:, :1] - vectors[:, 1:]
     near, far = (differences.square().sum(2) if loss.squared else vector_norm(differences, dim=2)).unbind(1)
@@ -36,7 +34,6 @@ def _triplet(loss: Triplet, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> 
 
 @lowers(InBatchContrastive)
 def _contrastive(loss: InBatchContrastive, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     return sum_losses(-(loss.scale * compare_with_candidates(z, y)).log_softmax(1).diagonal(), w)
 
 

@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from sparkdl.device.losses.sums import check_batch, sum_losses
+from sparkdl.device.losses.sums import sum_losses
 from sparkdl.device.lowering import LossSums, find_lowering, lowers, run_loss, run_loss_on_host
 from sparkdl.device.passes import Pass
 from sparkdl.nn.losses.basic import MAE, MSE, Huber, Loss
@@ -16,7 +16,6 @@ from sparkdl.nn.losses.standardized import AsinhScaled, Standardized
 
 @lowers(MSE, MAE, Huber)
 def _compare_values(loss: Loss, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     return sum_losses(_compute_errors(loss, z, y.to(z.dtype).reshape(z.shape)), w)
 
 
@@ -24,7 +23,6 @@ def _compare_values(loss: Loss, z: Tensor, y: Tensor, w: Tensor | None, c: Pass)
 def _standardized(loss: Standardized, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
     if find_lowering(type(loss.loss)) is None:  # `run_loss` gives no loss per element
         return run_loss_on_host(loss, z, y, w, c)
-    check_batch(loss, z, y, w)
     mean, std, units = (c.tensor(v, torch.float64) for v in (loss.mean, loss.std, loss.factors_to_original_units))
     shape = len(z), len(loss.std)
     return sum_losses(_compute_errors(loss.loss, z.reshape(shape) * std, y.reshape(shape) - mean) / units, w)
@@ -32,21 +30,18 @@ def _standardized(loss: Standardized, z: Tensor, y: Tensor, w: Tensor | None, c:
 
 @lowers(AsinhScaled)
 def _asinh_scaled(loss: AsinhScaled, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     center, width = (c.tensor(values, torch.float64) for values in (loss.center, loss.width))
     return run_loss(loss.loss, z, ((y[..., None].flatten(1) - center) / width).asinh().reshape(y.shape), w, c)
 
 
 @lowers(Quantile)
 def _quantile(loss: Quantile, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     errors = z - (y.reshape(-1, 1).double() - loss.mean) / loss.std
     return sum_losses(compute_pinball(errors, c.tensor(loss.levels, torch.float64)), w)
 
 
 @lowers(Poisson, Tweedie)
 def _log_link(loss: LogLinkLoss, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     y = y.to(z.dtype).reshape(z.shape) / c.tensor(loss.scale, torch.float64)
     # A clipped output gets the gradient at the bound, which leads it back.
     log_mean = z.detach().clamp(-MAX_LOG_MEAN, MAX_LOG_MEAN) + (z - z.detach())

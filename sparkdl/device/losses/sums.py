@@ -8,16 +8,6 @@ import torch
 from torch import Tensor
 
 from sparkdl.device.lowering import LossSums
-from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import Loss, check_target_count
-
-
-def check_batch(loss: Loss, z: Tensor, y: Tensor, w: Tensor | None) -> None:
-    """Refuse the shapes that the NumPy version refuses, some of which would broadcast."""
-    loss.check_shapes(tuple(z.shape[1:]), target_shape=tuple(y.shape[1:]))
-    check_target_count(type(loss).__name__, z, y)
-    if w is not None and w.shape != (len(z),):
-        raise InvalidValueError(f"Sample weights must have shape ({len(z)},), one for each row; got {tuple(w.shape)}.")
 
 
 def sum_rows(values: Tensor, w: Tensor | None) -> Tensor:

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from sparkdl.device.losses.sums import check_batch, repeat_rows, scale_weights, sum_weights
+from sparkdl.device.losses.sums import repeat_rows, scale_weights, sum_weights
 from sparkdl.device.lowering import LossSums, find_lowering, lowers, run_loss
 from sparkdl.device.passes import Pass
 from sparkdl.nn.layers.batch_ensemble import MemberMean
@@ -22,7 +22,6 @@ from sparkdl.nn.losses.pixels import PerPixel, PerPosition, PerStep
 
 @lowers(MemberMean)
 def _member_mean(loss: MemberMean, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     members = z.shape[1]
     weights = None if w is None else repeat_rows(w, members)
     total, weight = run_loss(loss.loss, z.flatten(0, 1), repeat_rows(y, members), weights, c)
@@ -31,7 +30,6 @@ def _member_mean(loss: MemberMean, z: Tensor, y: Tensor, w: Tensor | None, c: Pa
 
 @lowers(PerPixel, PerStep)
 def _per_position(loss: PerPosition, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     if isinstance(loss, PerPixel) and loss.takes_masks:
         return _compare_masks(loss, z, y, w, c)
     logits, labels, weights, is_labeled = flatten_positions(loss, z, y, w)
@@ -46,7 +44,6 @@ def _per_position(loss: PerPosition, z: Tensor, y: Tensor, w: Tensor | None, c: 
 
 @lowers(MultiTask)
 def _multi_task(loss: MultiTask, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     totals = []
     for head, outputs in zip(list_heads(loss), z.split(list(loss.widths), 1), strict=True):
         is_known = find_known(head, y)
@@ -58,7 +55,6 @@ def _multi_task(loss: MultiTask, z: Tensor, y: Tensor, w: Tensor | None, c: Pass
 
 @lowers(Joint)
 def _joint(loss: Joint, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     totals = []
     terms = zip(loss.iter_loss_terms(), loss.build_output_slices(), loss.build_target_slices(), strict=True)
     for (inner, shape, weight), outputs, targets in terms:
@@ -73,7 +69,6 @@ def _joint(loss: Joint, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> Loss
 
 @lowers(Reconstruction)
 def _reconstruction(loss: Reconstruction, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    check_batch(loss, z, y, w)
     restored, original = z.chunk(2, 1)
     return run_loss(loss.loss, restored, original.detach(), w, c)
 

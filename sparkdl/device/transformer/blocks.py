@@ -6,9 +6,7 @@ states need no conversions between the kernels.
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import torch
@@ -28,14 +26,8 @@ HASH_FACTORS = (0x7FEB352D, 0x31848BAB)  # odd, so that each product permutes 32
 
 def get_product_dtype(c: Pass) -> torch.dtype:
     """Return the type of the operands of matrix products."""
-    kind = _get_autocast_device(c)
+    kind = "cuda" if c.device.type == "cuda" else "cpu"  # the meta device has no autocast
     return torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else c.dtype
-
-
-def disable_autocast(c: Pass) -> AbstractContextManager[Any]:
-    """Return a context in which each operator keeps the type of its inputs."""
-    context: AbstractContextManager[Any] = torch.autocast(_get_autocast_device(c), enabled=False)
-    return context
 
 
 def get_head_size(net: TransformerOptions) -> int:
@@ -71,7 +63,7 @@ class Blocks:
         """Map the embeddings h (T, D) to the final states of the kept rows, both in the parameters' type."""
         net, kept = self.net, self.packing.kept
         dtype = get_product_dtype(self.c)
-        with disable_autocast(self.c):
+        with self.c.disable_autocast():
             self.start_attention(p, dtype)
             h = self._normalize(p, "embedding_norm" if net.pre_norm else "norm", scale(h, net.embedding_scale))
             h = self._apply_dropout(h.to(dtype))
@@ -212,10 +204,6 @@ def hash_integers(x: Tensor) -> Tensor:
 def scale(x: Tensor, factor: float) -> Tensor:
     """Multiply by a factor, without a kernel if it is 1."""
     return x if factor == 1 else x * factor
-
-
-def _get_autocast_device(c: Pass) -> str:
-    return "cuda" if c.device.type == "cuda" else "cpu"  # the meta device has no autocast
 
 
 def _convert_parameters(p: Tensors, dtype: torch.dtype) -> Tensors:

@@ -21,7 +21,6 @@ from sparkdl.device.passes import HostRows, Pass, Rows, replace_entries
 from sparkdl.device.transformer import attention
 from sparkdl.device.transformer.blocks import (
     Blocks,
-    disable_autocast,
     get_head_size,
     get_product_dtype,
     hash_integers,
@@ -175,7 +174,7 @@ def _compute_token_losses(h: Tensor, table: Tensor, targets: Tensor, c: Pass) ->
     table = F.pad(table.to(dtype), (0, 0, 0, -size % ALIGNMENT)) if size % ALIGNMENT else table.to(dtype)
 
     def compute_losses(h: Tensor, targets: Tensor) -> Tensor:
-        with disable_autocast(c):
+        with c.disable_autocast():
             return -F.linear(h, table)[:, :size].log_softmax(1).gather(1, targets[:, None])[:, 0]
 
     rows = max(1, MAX_LOGITS // size)

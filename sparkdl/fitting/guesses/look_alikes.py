@@ -7,7 +7,6 @@ warning then names the setting that selects the other interpretation.
 from __future__ import annotations
 
 import json
-import logging
 import math
 import re
 from collections import Counter, defaultdict
@@ -29,8 +28,6 @@ from sparkdl.fitting.guesses.kinds import SHORT_LIST
 from sparkdl.fitting.guesses.lists import MAX_SPREAD, TOKEN_NAME
 from sparkdl.fitting.guesses.probes import probe_readings
 from sparkdl.fitting.guesses.profile import ColumnProfile
-
-log = logging.getLogger(__name__)
 
 Rows = Sequence[Sequence[Hashable]]
 
