@@ -29,30 +29,19 @@ MIN_JAVA = 17
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl doctor`."""
     parser = create_parser(__doc__, prog="sparkdl doctor")
-    _add_arguments(parser)
-    add_master_option(parser)
-    return parser.parse_args(argv)
-
-
-def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("conf", nargs="?", help="TOML configuration file")
     parser.add_argument("--workers", type=int, default=0, help="worker count (default: training.workers, or all slots)")
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     add_config_options(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
 
 
 def run(args: argparse.Namespace) -> int:
     """Run the cluster checks and print their results. Return exit code 1 if training cannot start, otherwise 0."""
-    text, code = _diagnose(args)
-    print(text)
-    return code
-
-
-def _diagnose(args: argparse.Namespace) -> tuple[str, int]:
-    """Run the cluster checks. Return their results as text, and the exit code."""
     diagnosis = _check_client() or _check_cluster(args)
-    text = json.dumps(diagnosis.to_json(), indent=1) if args.json else str(diagnosis)
-    return text, 0 if diagnosis.is_ready_for_training else 1
+    print(json.dumps(diagnosis.to_json(), indent=1) if args.json else str(diagnosis))
+    return 0 if diagnosis.is_ready_for_training else 1
 
 
 def _check_client() -> Diagnosis | None:

@@ -31,12 +31,6 @@ from sparkdl.train.callbacks.progress import Progress
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl plan`."""
     parser = create_parser(__doc__, prog="sparkdl plan")
-    _add_arguments(parser)
-    add_master_option(parser)
-    return parser.parse_args(argv)
-
-
-def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("conf", help="TOML configuration file")
     parser.add_argument(
         "--workers", type=parse_worker_counts, default=(), metavar="N,N", help="worker counts: 8,64 or 1..512"
@@ -46,16 +40,12 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the plan as JSON")
     add_overwrite_option(parser)
     add_config_options(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
 
 
 def run(args: argparse.Namespace) -> int:
     """Print the predicted epoch times and the recommended strategy and worker count. Plot them if requested."""
-    print(_make_plan(args))
-    return 0
-
-
-def _make_plan(args: argparse.Namespace) -> str:
-    """Plan the training, save the plot if one is requested, and return the plan as text."""
     overrides = [*args.set, *([f"simulate.link_file={args.links}"] if args.links else [])]
     config = load(args.conf, overrides, args.allow_code)
     if args.plot is not None:
@@ -72,4 +62,5 @@ def _make_plan(args: argparse.Namespace) -> str:
         result = plan(config, train, workers=args.workers, valid=valid)
     if args.plot is not None:
         result.plot(args.plot, overwrite=args.overwrite)
-    return json.dumps(result.to_json(), indent=1) if args.json else str(result)
+    print(json.dumps(result.to_json(), indent=1) if args.json else str(result))
+    return 0

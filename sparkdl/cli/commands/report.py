@@ -43,12 +43,6 @@ VALIDATION_NOTE = "The fits had different validation rows or columns, so their v
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl report`."""
     parser = create_parser(__doc__, prog="sparkdl report")
-    _add_arguments(parser)
-    add_master_option(parser)
-    return parser.parse_args(argv)
-
-
-def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("models", nargs="+", metavar="MODEL", help="model folder or report.html file")
     parser.add_argument("--output", default="report.html", metavar="FILE", help="file to write (default: report.html)")
     add_overwrite_option(parser)
@@ -56,15 +50,12 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--label", metavar="COLUMN", help="label column of --data (default: the one in training)")
     add_reader_options(parser)
     add_allow_code_option(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
 
 
 def run(args: argparse.Namespace) -> int:
     """Write the report and print its path."""
-    print(f"report: {_write_report(args)}")
-    return 0
-
-
-def _write_report(args: argparse.Namespace) -> str:
     import_allowed_modules(args.allow_code)
     on_spark = args.data is not None and (is_spark_requested(args.master) or has_url(args.models))
     spark = start_session("sparkdl report", args.master) if on_spark else None
@@ -82,7 +73,8 @@ def _write_report(args: argparse.Namespace) -> str:
     comparison = {"tables": list(tables.items()), "notes": notes} if tables or notes else None
     report = ModelReport(tuple({**fit, "number": i} for i, fit in enumerate(fits, 1)), comparison=comparison)
     report.save(args.output, overwrite=args.overwrite)
-    return str(args.output)
+    print(f"report: {args.output}")
+    return 0
 
 
 def _compare_on_data(args: argparse.Namespace, spark: SparkSession | None) -> tuple[dict[str, Any], list[str]]:
