@@ -133,9 +133,8 @@ class DeviceGradient:
             name = i == 0, is_staged, prepared.rows
             try:
                 with hold_device(self._device, prepared.seed):
-                    c, outputs = self._graphs.run(
-                        name, function, prepared.values, None if i else self.sums[:-NUM_SCALARS]
-                    )
+                    written = None if i else self.sums[:-NUM_SCALARS]
+                    c, outputs = self._graphs.run(name, function, prepared.values, written)
             except torch.OutOfMemoryError as error:
                 return prepared.rows, error.with_traceback(None)  # whose frames hold the activations
             if self.keeps_outputs:
@@ -171,9 +170,8 @@ class DeviceGradient:
     ) -> tuple[Tensor, ...]:
         """Return a pass's sums of the gradient, the buffers and the metrics, and what the host's metrics need."""
         supplied = iter(values[1:]) if is_staged else None
-        c = self._last_pass = self.network.start_pass(
-            prepared.ctx, supplied=supplied, pads_outputs=not self.keeps_outputs
-        )
+        c = self.network.start_pass(prepared.ctx, supplied=supplied, pads_outputs=not self.keeps_outputs)
+        self._last_pass = c
         x, y, w, objective = self._feed.assemble(values[0], c)
         rows = x if prepared.x is None else HostRows.from_batch(prepared.x)
         sums, (loss, weight), z = self.network.compute_gradient(params, rows, y, w, c, objective)
@@ -200,9 +198,8 @@ def _open_network(
     task = worker.task
     rows = min(task.training.microbatch_size or task.training.batch_size, task.training.batch_size, SAMPLED_ROWS)
     x, y, w = worker.reader.read_training_batch(np.arange(min(rows, worker.reader.train_rows)))
-    network = on_device.open_for_training(
-        task.model, params, flat, (x, y, w), worker.create_forward_context(0, 0, None)
-    )
+    ctx = worker.create_forward_context(0, 0, None)
+    network = on_device.open_for_training(task.model, params, flat, (x, y, w), ctx)
     c = network.start_pass(Ctx(keep=False))
     with hold_device(on_device.device), torch.no_grad():
         network.forward(network.bind(flat)[0], HostRows.from_batch(task.model.cast_input(x[:2], params.dtype)), c)

@@ -22,9 +22,8 @@ class ParameterSet:
         self._runs: list[ParameterSpan] = []  # adjacent parameters are one range
         for segment in segments:
             is_adjacent = self._runs and self._runs[-1].stop == segment.start
-            self._runs.append(
-                ParameterSpan(self._runs.pop().start if is_adjacent else segment.start, segment.stop, False)
-            )
+            start = self._runs.pop().start if is_adjacent else segment.start
+            self._runs.append(ParameterSpan(start, segment.stop, False))
 
     def view(self, vector: Tensor) -> list[Tensor]:
         """Return views that together cover these parameters in a flat vector."""

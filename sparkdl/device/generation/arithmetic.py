@@ -40,7 +40,6 @@ class TorchArithmetic:
         return values.sort(1).values
 
     def find_largest(self, scores: Tensor, count: int) -> tuple[Tensor, Tensor]:
-        values, columns = scores.topk(count, 1)
-        return values, columns
+        return tuple(scores.topk(count, 1))
 
     pop_largest = find_largest

@@ -23,9 +23,8 @@ ADAPTERS |= {
     ),
     "slice": lambda c, *args: torch.ops.aten.slice.Tensor(*args),
     "split": lambda c, x, size, dim: x.split(size, dim),
-    "floor_divide": lambda c, x, other: torch.div(
-        x, other, rounding_mode="floor"
-    ),  # unlike floor_divide, has a gradient
+    # Unlike floor_divide, div has a gradient.
+    "floor_divide": lambda c, x, other: torch.div(x, other, rounding_mode="floor"),
     "masked_fill": lambda c, x, mask, value: torch.where(mask, to_tensor(c, value, x.dtype), x),
     "round_to": lambda c, x, dtype: _replace_values(c, x, x.detach().to(getattr(torch, dtype))),
     "gate_by_silu": lambda c, x, other: F.silu(x) * other,

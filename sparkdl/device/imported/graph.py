@@ -34,9 +34,8 @@ def _run_graph(graph: OperatorGraph, p: Tensors, x: Rows, c: Pass) -> Tensor:
     else:
         if not isinstance(x, Tensor):
             x = c.tensor(x, c.dtype if all(each.dtype == "float" for each in graph.inputs) else torch.float64)
-        groups = [
-            split_inputs(graph.inputs, rows) for rows in (x.split(1) if is_scoring and graph.scores_alone else [x])
-        ]
+        batches = x.split(1) if is_scoring and graph.scores_alone else [x]
+        groups = [split_inputs(graph.inputs, rows) for rows in batches]
     zs = [join_outputs(graph.outputs, compute_outputs(graph, p, inputs, c), torch) for inputs in groups]
     if len(zs) == 1:
         return zs[0]

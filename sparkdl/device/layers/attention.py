@@ -49,11 +49,10 @@ def _run_block(layer: nn.TransformerBlock, p: Tensors, x: Tensor, c: Pass) -> Te
         return run_layer(part, p.get(name, {}), x, c)
 
     for norm, body, drop in STAGES:
-        x = (
-            x + apply(drop, apply(body, apply(norm, x)))
-            if layer.pre_norm
-            else apply(norm, x + apply(drop, apply(body, x)))
-        )
+        if layer.pre_norm:
+            x = x + apply(drop, apply(body, apply(norm, x)))
+        else:
+            x = apply(norm, x + apply(drop, apply(body, x)))
     return fill_masked_steps(x, keep, layer.mask_value)
 
 

@@ -62,10 +62,8 @@ def _convolve_transposed(layer: nn.Conv2DTranspose, p: Tensors, x: Tensor, c: Pa
 def _connect_locally(layer: nn.LocallyConnected2D, p: Tensors, x: Tensor, c: Pass) -> Tensor:
     win = _build_window(layer, x.shape[1:])
     x = pad_axes(x, win.pads)
-    for axis, (size, stride, dilation) in enumerate(
-        zip(win.dilated_kernel_size, win.stride, win.dilation, strict=True)
-    ):
-        x = x.unfold(axis + 1, size, stride)[..., ::dilation]
+    for axis, size, stride, dilation in zip((1, 2), win.dilated_kernel_size, win.stride, win.dilation, strict=True):
+        x = x.unfold(axis, size, stride)[..., ::dilation]
     y = torch.einsum("nhwcij,hwijcf->nhwf", x, p["W"])
     return y + p["b"].to(y.dtype) if layer.bias else y
 
@@ -98,9 +96,8 @@ def _convolve(
         W = F.pad(W, (0, 0, 0, missing))
     x = pad_axes(x.to(W.dtype), outer).movedim(-1, 1)
     convolve = F.conv2d if len(pads) == 2 else F.conv3d
-    return convolve(x, _to_filters(W), p["b"] if layer.bias else None, stride, inner, dilation, layer.groups).movedim(
-        1, -1
-    )
+    y = convolve(x, _to_filters(W), p["b"] if layer.bias else None, stride, inner, dilation, layer.groups)
+    return y.movedim(1, -1)
 
 
 def _to_filters(W: Tensor) -> Tensor:

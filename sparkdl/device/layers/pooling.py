@@ -35,9 +35,8 @@ def _pool_means(layer: nn.AvgPool2D, p: Tensors, x: Tensor, c: Pass) -> Tensor:
     win, pads = build_pooling_window(layer, tuple(x.shape[1:]))
     if win.pads == pads and all(before == after for before, after in pads):
         inner = [before for before, _ in pads]
-        return F.avg_pool2d(x.movedim(-1, 1), win.kernel, win.stride, inner, False, layer.count_include_pad).movedim(
-            1, -1
-        )
+        y = F.avg_pool2d(x.movedim(-1, 1), win.kernel, win.stride, inner, False, layer.count_include_pad)
+        return y.movedim(1, -1)
     counts = count_window_elements(tuple(x.shape[1:3]), win, pads if layer.count_include_pad else NO_PADDING)
     sums = F.avg_pool2d(pad_axes(x, win.pads).movedim(-1, 1), win.kernel, win.stride, divisor_override=1)
     return sums.movedim(1, -1) / c.tensor(counts[..., None], sums.dtype)

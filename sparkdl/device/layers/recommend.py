@@ -45,12 +45,8 @@ def _predict_items(layer: NextItem, p: Tensors, x: Rows, c: Pass) -> Tensor:
         candidates = look_up(table, rows)
     positives = (h * look_up(table, targets)).sum(2, keepdim=True)
     block_rows = max(1, MAX_BLOCK_LOGITS // (len(rows) * h.shape[1]))
-    blocks = [
-        _score(layer, rows, weights, candidates, block, c)
-        for block in zip(
-            *(each.split(block_rows) for each in (h, positives, inputs, targets, steps, last)), strict=True
-        )
-    ]
+    parts = (each.split(block_rows) for each in (h, positives, inputs, targets, steps, last[..., None]))
+    blocks = [_score(layer, rows, weights, candidates, block, c) for block in zip(*parts, strict=True)]
     losses, ranks = map(torch.cat, zip(*blocks, strict=True))
     return torch.stack([(losses * is_target).sum(1), is_target.sum(1, dtype=c.dtype), ranks * is_target[:, 0]], 1)
 
@@ -92,9 +88,7 @@ def _score(
         scores = (h @ candidates.T).masked_fill(is_excluded, MASKED)
     is_first = torch.arange(len(rows), device=c.device) == 0
     losses = -positives.where(is_first, scores + weights.log()).log_softmax(2)[..., 0]
-    is_above = scores.detach().take_along_dim(last[..., None], 1) > positives.detach().take_along_dim(
-        last[..., None], 1
-    )
+    is_above = scores.detach().take_along_dim(last, 1) > positives.detach().take_along_dim(last, 1)
     return losses, (is_above[:, 0] * weights).sum(1)
 
 

@@ -57,7 +57,7 @@ class Blocks:
     memory: tuple[Tensor, Packing] | None = None
     seeds: Tensor | None = None
     draws: int = 0
-    turns: dict[float, tuple[Tensor, Tensor]] = field(default_factory=dict)
+    turns: dict[float, list[Tensor]] = field(default_factory=dict)
 
     def run(self, p: Tensors, h: Tensor) -> Tensor:
         """Map the embeddings h (T, D) to the final states of the kept rows, both in the parameters' type."""
@@ -108,9 +108,8 @@ class Blocks:
         if packing.key_bias is not None:
             self.attention.bias = pad_sequences(packing.key_bias, packing)[:, None, None]
         elif net.relative_bias:
-            self.attention.bias = spread_distances(
-                look_up_distances(net, p["relative_bias"], packing.longest, self.c).T
-            )
+            bias = look_up_distances(net, p["relative_bias"], packing.longest, self.c)
+            self.attention.bias = spread_distances(bias.T)
         elif net.distance_buckets:
             distances = look_up_distances(net, p["distances"], packing.longest, self.c)
             self.distances = self._normalize(p, "distance_norm", distances).to(dtype)
@@ -150,10 +149,7 @@ class Blocks:
             frequencies = compute_frequencies(size, base, net.rotary_scaling) / (net.rotary_factors or 1)
             signed = self.c.tensor(np.stack([-frequencies, frequencies]), torch.float64)
             angles = self.packing.positions[:, None, None, None] * signed
-            self.turns[base] = (
-                (net.rotary_gain * angles.cos()).to(x.dtype),
-                (net.rotary_gain * angles.sin()).to(x.dtype),
-            )
+            self.turns[base] = [(net.rotary_gain * wave).to(x.dtype) for wave in (angles.cos(), angles.sin())]
         cos, sin = self.turns[base]
         halves = x.unflatten(2, (2, -1))
         return torch.addcmul(halves * cos, halves.flip(2), sin).flatten(2)

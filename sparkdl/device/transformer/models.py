@@ -151,9 +151,8 @@ def _pool(net: PackedTransformer, h: Tensor, packing: Packing) -> Tensor:
     for mode, weights in zip(net.pooling.split("+"), packing.weights.to(h.dtype)[..., None], strict=True):
         if mode == "max":
             candidates = h.masked_fill(weights == 0, torch.finfo(h.dtype).min)
-            parts.append(
-                zeros.scatter_reduce(0, packing.owners[:, None].expand_as(h), candidates, "amax", include_self=False)
-            )
+            owners = packing.owners[:, None].expand_as(h)
+            parts.append(zeros.scatter_reduce(0, owners, candidates, "amax", include_self=False))
         else:
             parts.append(zeros.index_add(0, packing.owners, h * weights))
     return torch.cat(parts, dim=1)[:-1]

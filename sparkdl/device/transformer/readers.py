@@ -63,8 +63,7 @@ def _find_words(layer: WordEncoder, pads: bool, x: Array) -> tuple[Array, Array]
     most = int(positions.max(initial=0))
     is_word = np.zeros((len(x), max(MIN_BUCKET, 1 << most.bit_length()) if pads else most + 1), bool)
     is_word[rows, positions] = True
-    sources = np.arange(is_word.size).reshape(is_word.shape) % max(
-        1, len(x) * layer.length
-    )  # spreads the sums of zeros
+    # Distinct sources spread the sums of zeros.
+    sources = np.arange(is_word.size).reshape(is_word.shape) % max(1, len(x) * layer.length)
     sources[rows, positions] = window * layer.length + token
     return sources, is_word
