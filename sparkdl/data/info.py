@@ -102,10 +102,8 @@ class DataInfo:
         return self._get_own_positive()
 
     def _get_own_positive(self) -> int:
-        is_first = self._positive == 0
-        if self._positive is None:
-            is_first = find_evident_positive(self.classes, self.class_counts) == 0
-        return 0 if is_first else 1
+        index = find_evident_positive(self.classes, self.class_counts) if self._positive is None else self._positive
+        return 0 if index == 0 else 1
 
     def inherit_decisions(self, parent: DataInfo) -> DataInfo:
         """Return a copy with the positive class and the threshold of an earlier model of the same label.

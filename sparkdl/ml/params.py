@@ -9,8 +9,7 @@ from typing import Any, Self, get_args
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
 
-from sparkdl._base.devices import Device, parse_device
-from sparkdl._base.fields import check_choice
+from sparkdl._base.device_jobs import check_device
 from sparkdl._base.typing import Shape
 from sparkdl.config.choices import ModelConfig
 from sparkdl.errors import InvalidValueError
@@ -106,8 +105,7 @@ def _validate_effort(value: Any) -> str:
 
 
 def _validate_device(value: Any) -> str:
-    check_choice("Estimator", "device", device := parse_device(value), get_args(Device))
-    return str(device)
+    return str(check_device("Estimator", value))
 
 
 def _convert_pathlike_to_str(value: Any) -> Any:

@@ -19,7 +19,7 @@ from sparkdl.ops.window import Pads, Pair
 PaddingMode = Literal["zeros", "reflect", "replicate", "circular"]
 MODES: tuple[str, ...] = get_args(PaddingMode)
 
-_NUMPY_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
+NUMPY_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 
 
 def compute_padding_indices(size: int, pads: Pair, mode: str) -> Array:
@@ -29,7 +29,7 @@ def compute_padding_indices(size: int, pads: Pair, mode: str) -> Array:
         raise InvalidValueError(
             f"{mode} padding of an axis of size {size} must be at most {limit} per side; got {pads}"
         )
-    at: Array = np.pad(np.arange(size), pads, _NUMPY_MODES[mode])  # type: ignore[call-overload]
+    at: Array = np.pad(np.arange(size), pads, NUMPY_MODES[mode])  # type: ignore[call-overload]
     return at
 
 

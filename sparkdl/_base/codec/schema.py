@@ -311,9 +311,7 @@ class Schema:
         omitted = list_omitted(obj) if self.omit_defaults or not getattr(obj, "_dumps_omitted", False) else ()
         for name, key in self._list_dataclass_keys(type(obj)).items():
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
-            if value is None and not self.tagged:  # TOML has no null
-                continue
-            if name in omitted or value is default:
+            if name in omitted or value is default or (value is None and not self.tagged):  # TOML has no null
                 continue
             try:
                 data = self.dump(value, key.kind)

@@ -20,13 +20,13 @@ from sparkdl.data.stats.cell_sums import GROUP_SHIFT, KEY_SHIFTS
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
+from sparkdl.data.tabular.kinds.times import NO_TIME
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.time_keys import STEPS, TimeKey
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.nn.onnx.common import INT64, ExportedTensor
 from sparkdl.nn.onnx.writer import GraphWriter
 
-NO_TIME = np.iinfo(np.int64).min  # a missing time, as in stored rows
 TIME_INPUT = "{}:microseconds"
 
 

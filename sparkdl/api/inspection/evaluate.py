@@ -112,11 +112,9 @@ def _sum_over_examples(
     labels = info.labels and replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = len(info.classes)
     with ExitStack() as stack:
-        backend, shards = stack.enter_context(
-            materialize_shards(
-                source, spec, labels=labels, preprocess=info.scoring_preprocess, workers=workers, info=info
-            )
-        )
+        preprocess = info.scoring_preprocess
+        written = materialize_shards(source, spec, labels=labels, preprocess=preprocess, workers=workers, info=info)
+        backend, shards = stack.enter_context(written)
         stack.enter_context(use_numpy_if(not separates_copies and shards.info.train_rows < find_row_limit(scorer)))
         if separates_copies and has_clusters(shards, backend):
             placement = replace(Placement.from_rank_count(len(shards.handles)), spreads_copies=True)

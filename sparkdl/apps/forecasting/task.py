@@ -124,9 +124,8 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def _parse_inputs(self, rows: Frame) -> Frame:
         numbers = {name: NUMBER for name, encoding in self.state.get("encodings", {}).items() if "mean" in encoding}
-        return parse_inputs(
-            rows, self.source, dict.fromkeys(self.source.targets, NUMBER) | numbers | self.state.get("kinds", {})
-        )
+        kinds = dict.fromkeys(self.source.targets, NUMBER) | numbers | self.state.get("kinds", {})
+        return parse_inputs(rows, self.source, kinds)
 
     def _normalize_keys(self, rows: Frame) -> Frame:
         """Normalize the series IDs, such as "a " to "a", unless the model was trained without that normalization."""

@@ -95,9 +95,8 @@ def _read_columns(
         columns[name] = values
     if pa.types.is_floating(table[time].type) and table[time].null_count == len(table):  # as pandas types no values
         columns[time] = pa.nulls(len(table))
-    return columns, [
-        name for name in names if pa.types.is_dictionary(table[name].type) and not table[name].type.ordered
-    ]
+    categoricals = [name for name in names if pa.types.is_dictionary(table[name].type) and not table[name].type.ordered]
+    return columns, categoricals
 
 
 def _shrink(values: pa.Array) -> pa.Array:

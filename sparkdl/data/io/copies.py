@@ -116,9 +116,7 @@ class CopyTarget:
             is_json: Whether the input is JSON, whose text values are strings.
         """
         is_partition = name in self.partition_by
-        if name.lower() in self.text_columns:
-            return True
-        if not is_partition and self.format == "csv":
+        if name.lower() in self.text_columns or (not is_partition and self.format == "csv"):
             return True
         if not is_partition and self.format == "json" and (is_json or pa.types.is_temporal(kind)):
             return True

@@ -181,9 +181,8 @@ def find_amount_unit(texts: pa.Array) -> tuple[str, int]:
 
 
 def _find_most_frequent(texts: pa.Array) -> tuple[str, int]:
-    count, text = max(
-        ((each["counts"], each["values"]) for each in pc.value_counts(texts).to_pylist()), default=(0, "")
-    )
+    counted = pc.value_counts(texts).to_pylist()
+    count, text = max(((each["counts"], each["values"]) for each in counted), default=(0, ""))
     return text, count
 
 

@@ -53,9 +53,8 @@ class LenientColumns(NamedTuple):
         columns = (TableColumn(name, kind, "text", is_lenient=name in spec.lenient) for name, kind in kinds.items())
         lenient = [column for column in columns if is_lenient(column, pa.string())]
         for name, kind in spec.columns.items():
-            lenient += (
-                TableColumn(f"{name}.{k}", each, "text", origin=name) for k, each in kind.lenient_fields.items()
-            )
+            for key, each in kind.lenient_fields.items():
+                lenient.append(TableColumn(f"{name}.{key}", each, "text", origin=name))
         return cls(lenient, spec.missing)
 
     def check(

@@ -47,7 +47,7 @@ class Mixed(LabelKind):
 
     def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:
         known = trained.label_classes
-        classes = {name: merge_classes(known.get(name, ()), own) for name, own in spec.label_classes.items()}
+        classes: Any = {name: merge_classes(known.get(name, ()), own) for name, own in spec.label_classes.items()}
         return replace(spec, label_classes=classes, label_unit=trained.label_unit or spec.label_unit)
 
 

@@ -524,10 +524,8 @@ def _parse_file_splits(
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     for _, split in _group_lines_by_file_split(batches):
-        rows = lenient.check(
-            dataset.read(split, schema.names), split.path, is_part=not (split.at_start and split.at_end)
-        )
-        for batch in rows:
+        is_whole = split.at_start and split.at_end
+        for batch in lenient.check(dataset.read(split, schema.names), split.path, is_part=not is_whole):
             yield cast_batch_to_schema(batch, schema, partition_values[split.path], split.path)
 
 

@@ -61,9 +61,8 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> Inferred
     task, is_declared = None, False
     # The loss or a module may have decided what several labels mean.
     may_be_mixed = given.task in (None, REGRESSION.name) and not given.reads_label_lists
-    is_mixed = given.task == MULTITASK or (
-        may_be_mixed and needs_own_tasks(source, sample, columns, spec, given, masks=True)
-    )
+    is_mixed = given.task == MULTITASK
+    is_mixed = is_mixed or (may_be_mixed and needs_own_tasks(source, sample, columns, spec, given, masks=True))
     if given.label_kind is None and given.unlabeled_task is None and not is_mixed:
         task, is_declared = infer_label_task(source, sample, columns, spec, given)
     config = _report(choose(columns, task, data, given))

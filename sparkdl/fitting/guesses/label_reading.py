@@ -168,9 +168,7 @@ def resolve_label(source: Source, spec: DataSpec, loss: Any, net: Any) -> LabelC
             spec = replace(spec, task=SEGMENTATION)
         elif is_list(kind) and not takes_lists and _expects_steps(source, spec, kind, loss, net):
             spec = replace(spec, task=TAGGING)
-    if not spec.label_position:
-        return LabelChoice(spec, loss)
-    if spec.has_masks and _may_be_module(net):  # whose import converts the loss
+    if not spec.label_position or (spec.has_masks and _may_be_module(net)):  # a module's import converts the loss
         return LabelChoice(spec, loss)
     loss = resolve_position_loss(spec, loss)
     reads_words = is_text(unnest(_find_type(source, spec.features[0]))[1])

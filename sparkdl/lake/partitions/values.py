@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import date, datetime
 
 from sparkdl.config.retraining import PartitionType
@@ -18,7 +19,7 @@ def parse_partition_value(
 ) -> date | datetime | int | str:
     """Parse a partition value as the given type, or raise DataError. The message calls it `name_in_errors`."""
     text = text.strip()
-    try:
+    with suppress(ValueError):
         if partition_type == "date" and (match := DATE.fullmatch(text)):
             year, month, day = (int(part) for part in match.groups() if part)
             return date(year, month, day)
@@ -28,8 +29,6 @@ def parse_partition_value(
             return int(text)
         if partition_type == "string" and text:
             return text
-    except ValueError:
-        pass
     raise DataError(
         f'{name_in_errors} must be of lake.type "{partition_type}", such as {EXAMPLES[partition_type]}; '
         f"got {text!r}. Fix the value or the type."

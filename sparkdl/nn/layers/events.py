@@ -99,12 +99,9 @@ class EventPooling(Layer):
         dsums = dy[..., :-1] / (totals[..., None] + PRIOR)
         dtotals = dy[..., -1] / (1 + totals) - np.einsum("nhd,nhd->nh", dsums, y[..., :-1])
         dU, dE, drates = pool_events_grad(events, starts, U, E, rates, dsums, dtotals)
-        for name, grad in (
-            ("U", dU),
-            ("E", dE * self.table_scales.astype(dE.dtype)),
-            ("rates", RATE_GAIN * drates * rates),
-        ):
-            add_gradient(get_accumulator(g, name), grad)
+        add_gradient(get_accumulator(g, "U"), dU)
+        add_gradient(get_accumulator(g, "E"), dE * self.table_scales.astype(dE.dtype))
+        add_gradient(get_accumulator(g, "rates"), RATE_GAIN * drates * rates)
         return np.zeros((len(dy), 1), dy.dtype)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:

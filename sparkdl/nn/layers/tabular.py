@@ -215,9 +215,7 @@ class TableEmbedding(Layer):
 
         :meta private:
         """
-        return [
-            layout for layout in self.column_layouts if not (layout.column.bins or _holds_one_category(layout.column))
-        ]
+        return [each for each in self.column_layouts if not (each.column.bins or _holds_one_category(each.column))]
 
     @cached_property
     def _binned_positions(self) -> Array:

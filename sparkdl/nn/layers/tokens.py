@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import compress
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -122,9 +123,7 @@ class FeatureTokens(Layer):
 
         :meta private:
         """
-        parts = [
-            replace(part, dim=0) for part, inner in zip(self.inputs, self.embedded_column_mask, strict=True) if inner
-        ]
+        parts = [replace(part, dim=0) for part in compress(self.inputs, self.embedded_column_mask)]
         return TableEmbedding(parts, self.dim) if parts else None
 
     @cached_property

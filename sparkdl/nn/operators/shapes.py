@@ -10,8 +10,8 @@ import numpy as np
 
 from sparkdl.nn._autodiff.traced import invert_permutation
 from sparkdl.nn.operators.registry import OPERATORS, find_memory_order, register
+from sparkdl.ops.pad import NUMPY_MODES
 
-PAD_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 # Python arithmetic on the lengths of axes.
 SIZE_FUNCTIONS = ("add", "sub", "mul", "floordiv", "truediv", "mod", "pow", "neg", "eq", "ne", "lt", "le", "gt", "ge")
 
@@ -157,5 +157,5 @@ def _pad(x: Any, pad: Sequence[int], mode: str | None, value: float | None) -> A
         x = x[tuple(slice(max(-before, 0), min(after, 0) or None) for before, after in widths)]
         widths = [(max(before, 0), max(after, 0)) for before, after in widths]
     order = find_memory_order(x)  # np.pad would put the channels of channels-last memory first
-    options: Any = {"mode": PAD_MODES[mode]} if mode in PAD_MODES else {"constant_values": value or 0}
+    options: Any = {"mode": NUMPY_MODES[mode]} if mode in NUMPY_MODES else {"constant_values": value or 0}
     return np.pad(x.transpose(order), [widths[axis] for axis in order], **options).transpose(invert_permutation(order))

@@ -47,9 +47,7 @@ class _EmbeddingIndexTracer:
 
         Return the positions of the columns that the layer outputs unchanged, or None if it computes new values.
         """
-        if input_positions is None:
-            return None
-        if isinstance(layer, Parameter):  # uses only the batch size
+        if input_positions is None or isinstance(layer, Parameter):  # which uses only the batch size
             return None
         if isinstance(layer, Sequential):
             for name, inner in assign_layer_names(layer.layers):
