@@ -125,11 +125,7 @@ def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: in
 
 
 def reduce_scatter(
-    t: Transport,
-    vec: Array,
-    op: Literal["sum", "max"] = "sum",
-    bounds: tuple[int, ...] | None = None,
-    tag: int = 0,
+    t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", bounds: tuple[int, ...] | None = None, tag: int = 0
 ) -> Array:
     """Reduce a vector across all ranks, leaving chunk r of the result on rank r.
 
@@ -245,12 +241,7 @@ def barrier(t: Transport, tag: int = 0) -> None:
 
 
 def _run_schedule(
-    t: Transport,
-    schedule: CollectiveSchedule,
-    vec: Array,
-    op: Literal["sum", "max"],
-    segment_bytes: int,
-    tag: int,
+    t: Transport, schedule: CollectiveSchedule, vec: Array, op: Literal["sum", "max"], segment_bytes: int, tag: int
 ) -> None:
     segment = max(1, segment_bytes // vec.itemsize)
     execute_schedule(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)

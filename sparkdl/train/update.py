@@ -86,11 +86,7 @@ class ParameterShard:
 
 
 def apply_update(
-    task: FitSpec,
-    run: TrainState,
-    sums: StepVector,
-    mean: Array | None = None,
-    own: ParameterShard | None = None,
+    task: FitSpec, run: TrainState, sums: StepVector, mean: Array | None = None, own: ParameterShard | None = None
 ) -> StepStats:
     """Update the parameters, optimizer state and step counter of `run`, in place.
 

@@ -122,12 +122,7 @@ class SharedMemoryArena:
     """
 
     def __init__(
-        self,
-        rank: int,
-        ranks: Sequence[int],
-        local: Collection[int],
-        complete: Complete,
-        mismatch: Mismatch,
+        self, rank: int, ranks: Sequence[int], local: Collection[int], complete: Complete, mismatch: Mismatch
     ) -> None:
         self.rank = ranks.index(rank)
         self.members = tuple(i for i, other in enumerate(ranks) if other == rank or other in local)

@@ -72,11 +72,7 @@ def _drop_outliers(values: Sequence[float]) -> Sequence[float]:
 
 
 def _render_chart(
-    runs: Sequence[str],
-    scale: Axis,
-    title: str,
-    lines: Sequence[Sequence[ChartPoint]],
-    bars: Sequence[ChartPoint],
+    runs: Sequence[str], scale: Axis, title: str, lines: Sequence[Sequence[ChartPoint]], bars: Sequence[ChartPoint]
 ) -> str:
     slot = 100 / max(1, len(runs))
     return render_template(

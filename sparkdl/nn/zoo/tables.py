@@ -124,11 +124,7 @@ def dcn_v2(
 
 
 def dlrm(
-    in_shape: Shape,
-    classes: int,
-    bottom: Sequence[int] = (64,),
-    top: Sequence[int] = (256, 128),
-    dim: int = 16,
+    in_shape: Shape, classes: int, bottom: Sequence[int] = (64,), top: Sequence[int] = (256, 128), dim: int = 16
 ) -> Layer:
     """Build DLRM (Naumov et al. 2019, arXiv:1906.00091), a recommendation model with dot-product interactions.
 

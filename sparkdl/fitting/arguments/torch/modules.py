@@ -26,12 +26,7 @@ from sparkdl.api.importing.binding import (
     recognize_images,
     take_channels_last,
 )
-from sparkdl.api.importing.column_types import (
-    Column,
-    describe_columns,
-    has_positions,
-    read_unscaled_rows,
-)
+from sparkdl.api.importing.column_types import Column, describe_columns, has_positions, read_unscaled_rows
 from sparkdl.config.choices import INFERRED_ARGUMENTS, ModelConfig, allow_model_function_import, find_model_builder
 from sparkdl.data import PaddedTensor
 from sparkdl.data.io.arrow import is_list
@@ -74,12 +69,7 @@ class Adapted(NamedTuple):
 
 
 def import_network_and_loss(
-    data: Any,
-    spec: DataSpec,
-    settings: FitSettings,
-    classes: Sequence[Label] | None,
-    *,
-    is_plain: bool = False,
+    data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None, *, is_plain: bool = False
 ) -> Adapted:
     """Convert a PyTorch module to an operator graph, and a PyTorch loss or a loss function to a `Loss`.
 
