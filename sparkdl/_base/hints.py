@@ -19,7 +19,7 @@ OTHER_WAY = "To score a network that sparkdl cannot import, use Spark's pyspark.
 
 # Keywords of transformers, separated by spaces -> what to write instead.
 PRETRAINED_KEYWORDS = {
-    "device device_map gpus use_gpu": 'fit(..., device="cuda") to train on GPUs; a loaded model scores on CPUs',
+    "device device_map gpus use_gpu": 'model.with_device("cuda"), or in a fit device="cuda"',
     "dtype torch_dtype bf16 fp16": 'model.with_precision("bfloat16"), or in a fit training={"precision": "bfloat16"}',
     "load_in_8bit load_in_4bit quantization_config": "model.quantized() after loading or training",
     "trust_remote_code": f"{WITHOUT} sparkdl never runs a model's own code",

@@ -72,7 +72,13 @@ class Field:
         Numbers are Unix times, whose unit from seconds to nanoseconds follows from their size.
         """
         kind = self.kind if isinstance(self.kind, Time) else Time()
-        if kind.format != SERIAL and not kind.period and self.holds_numbers(values):
+        may_be_unix = kind.format != SERIAL and not kind.period
+        if may_be_unix and is_text(values.type):  # each value is read by its own form, whatever its neighbors are
+            is_unix = pc.match_substring_regex(trim_and_mask_missing(values, self.missing), UNIX_TIME)
+            if is_unix.true_count and is_unix.false_count:
+                parts = (pc.if_else(mask, values, None) for mask in (is_unix, pc.invert(is_unix)))
+                return np.asarray(np.fmin(*(self.read_days(part, problems) for part in parts)))
+        if may_be_unix and self.holds_numbers(values):
             seconds = replace(self, kind=Number()).read_numbers(values, problems)
             for _ in range(3):
                 seconds = np.where(np.abs(seconds) > MAX_EPOCH_SECONDS, seconds / 1000, seconds)
@@ -84,7 +90,7 @@ class Field:
         """Return whether times are Unix times, also as strings, and not dates or timestamps."""
         if not is_text(values.type):
             return is_number(values.type) or pa.types.is_null(values.type)
-        first = trim_and_mask_missing(values.drop_null()[:8], self.missing)
+        first = trim_and_mask_missing(values, self.missing).drop_null()[:8]
         return bool(pc.match_substring_regex(first, UNIX_TIME).true_count > len(first) / 2)
 
     def _parse(self, values: pa.Array, problems: InvalidRowCollector | None) -> tuple[Array, list[EncodedCategories]]:

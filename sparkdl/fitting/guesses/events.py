@@ -103,7 +103,8 @@ def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, gu
         matches = _find_matches(kind, matched, {each: columns[each] for each in spec.features})
         kind = replace(kind, matches=given.matches or tuple(matches)[:MAX_MATCHES])
     if kind.time and kind.times and not kind.zone:
-        kind = replace(kind, zone=find_zone(columns[kind.time], *match_fields(events, kind.times[:1]).values()))
+        zone = find_zone(columns[kind.time], *match_fields(events, kind.times[:1]).values())
+        kind = replace(kind, zone=zone or "UTC")  # or each scored batch would choose its own
     if kind.time and kind.time not in kind.kinds and is_text(columns[kind.time].type):
         found = guess(sample.select([kind.time]), spec).columns[kind.time]
         if isinstance(found, Time) and found.format not in ("", ISO):

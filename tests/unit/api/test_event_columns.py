@@ -71,7 +71,7 @@ def row():
 
 def test_the_default_model_finds_the_latest_event_in_the_rows_category(model):
     expected = Events("now", numbers=("amount", "returned"), categories=("store",), times=("at",), caseless=["store"])
-    assert get_kind(model) == sparkdl.data.Events(**{**vars(expected), "matches": [["store", "shop"]]})
+    assert get_kind(model) == sparkdl.data.Events(**{**vars(expected), "matches": [["store", "shop"]], "zone": "UTC"})
     assert model.evaluate(pd.DataFrame(draw_rows(300, seed=1)))["accuracy"] > 0.95
 
 
@@ -133,6 +133,24 @@ def test_a_field_that_no_event_has_is_refused(model, row):
     orders = [{"amt" if key == "amount" else key: value for key, value in order.items()} for order in row["orders"]]
     with pytest.raises(DataError, match=r"must have the field 'amount'; got .*amt"):
         model.predict({**row, "orders": orders})
+
+
+def test_one_row_may_omit_a_field_but_many_may_not(model, row):
+    omitted = {**row, "orders": [{k: v for k, v in order.items() if k != "amount"} for order in row["orders"]]}
+    null = {**row, "orders": [{**order, "amount": None} for order in row["orders"]]}
+    np.testing.assert_allclose(model.predict(omitted), model.predict(null), atol=1e-6)
+    with pytest.raises(DataError, match="must have the field 'amount'"):
+        model.predict([omitted] * 30)
+
+
+def test_a_rows_times_do_not_depend_on_its_neighbors(model, row):
+    def write(format_time, offset):
+        orders = [{**order, "at": format_time(order["at"])} for order in row["orders"]]
+        return {**row, "now": row["now"].isoformat() + offset, "orders": orders}
+
+    own = write(datetime.isoformat, "-05:00")
+    unix = write(lambda at: f"{at.timestamp():.0f}", "+09:00")
+    np.testing.assert_allclose(model.predict([unix, unix, own])[2], model.predict([own])[0], atol=1e-6)
 
 
 def test_rows_may_spell_a_field_in_different_letter_cases(model, row):

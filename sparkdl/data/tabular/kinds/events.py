@@ -7,6 +7,7 @@ event is the latest with its value. NaN is a missing value.
 
 from __future__ import annotations
 
+import difflib
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -37,6 +38,8 @@ from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 
+MIN_CHECKED_EVENTS = 100
+MIN_CHECKED_ROWS = 10
 LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for scaling
 TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
 SAMPLED_MESSAGES = 100
@@ -179,7 +182,11 @@ class Events(VariableLengthKind):
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         given, row = flatten_events(values.field(name))
         events = match_fields(given, self.fields)
-        if len(row) and (absent := [key for key in self.fields if key not in events]):
+        absent = [key for key in self.fields if key not in events] if len(row) else []
+        if events and (len(row) < MIN_CHECKED_EVENTS or len(values) <= MIN_CHECKED_ROWS):
+            # A few dicts may all omit an optional field, so only one that seems renamed is refused.
+            absent = [key for key in absent if difflib.get_close_matches(key, given.keys() - events.keys())]
+        if absent:
             raise DataError(
                 f"The events in column {name!r} must have the field {absent[0]!r}; got "
                 f"{format_names(given) or 'none'}. Add it, with null for a missing value."
