@@ -50,6 +50,7 @@ class ReadingOptions(NamedTuple):
         applies_decoder: Whether `predict` applies the decoder of a custom task, as `transform` does.
         splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
         cleans_tables: Whether rows of units and totals are skipped, and codes and thousands in files are recognized.
+        folds_units: Whether the unit of a training row's feature may have another letter case, as in scoring.
         crops_arrays: Whether `data.crop_fraction` also applies to arrays and ONNX inputs.
         skips_unused_parameters: Whether momentum and weight decay skip the branches of a PyTorch module that a step
             does not take.
@@ -79,6 +80,7 @@ class ReadingOptions(NamedTuple):
     applies_decoder: bool = True
     splits_by_prompt: bool = True
     cleans_tables: bool = True
+    folds_units: bool = True
     crops_arrays: bool = True
     skips_unused_parameters: bool = True
     hides_rare_values: bool = True

@@ -268,7 +268,7 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
         resolve_column_encoding(name, kind, spec.columns.get(name), spec.numbers)
         for name, kind in zip(spec.features, arrow_types, strict=True)
     ]
-    columns = [replace(column, is_lenient=True) if column.name in spec.lenient else column for column in columns]
+    columns = [replace(c, is_lenient=c.name in spec.lenient, folds_units=spec.reading.folds_units) for c in columns]
     table = tuple(add_companions(columns, spec.ambiguous, spec.numbers))
     return StorageField(spec.features, "table", f"V{build_record_dtype(table).itemsize}", (), table=table)
 

@@ -652,6 +652,7 @@ class DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
         spec = self if self._target_maker is None else replace(self, task=None)
         spec = spec.with_augmentations(())
+        spec = spec if spec.reading.folds_units else spec.with_reading(spec.reading._replace(folds_units=True))
         unsplit = replace(spec, valid_fraction=0.0, valid_column=None, valid_time=None, valid_gap=None, _cutoff=None)
         return replace(unsplit, label=None, weight=None, key=(), text=())
 

@@ -65,6 +65,7 @@ LATER_READING = (
     "applies_decoder",
     "cleans_tables",
     "crops_arrays",
+    "folds_units",
     "groups_copies",
     "recognizes_copies",
     "skips_unused_parameters",
@@ -75,6 +76,9 @@ DROPPED_OPTIONS = frozenset({
     "checks_labels", "detects_text", "finds_numbers", "follows_modules", "forgives_guesses", "guesses_features",
     "max_irregular_classes", "reads_contents", "reviews_guesses", "splits_amounts",
 })  # fmt: skip
+# The `Inference.skipped` guesses of a search journal, with the dropped option and the version that switched each on.
+GUESSES_SINCE = {"text": ("detects_text", 2), "amounts": ("splits_amounts", 8), "vector numbers": ("finds_numbers", 8)}
+LATER_GUESSES = ("event fields", "late values", "titles")  # which came after 0.10.0
 # The keys of [data], and of its columns by kind, that the inference of the features may have set.
 INFERRED_KEYS = ("mean", "pad", "standardize", "std", "valid_fraction")
 INFERRED_KINDS = {
@@ -355,11 +359,11 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
-    if "run" not in settings:
-        reading = _list_stored_reading(settings.pop("data.defaults_version", 1))
-        settings["data.reading"] = reading | {"hides_rare_values": False}
-        if not reading.get("embeds_identifiers", True):  # the first release guessed no kinds
-            settings["data.decided"] = {"kinds": [], "ambiguous": [], "lenient": [], "is_table": False}
+    """Upgrade a journal. Up to 0.10.0 it holds no description of the columns, so a search must guess them as it did."""
+    version = LAST_VERSION if "run" in settings else settings.pop("data.defaults_version", 1) or LAST_VERSION
+    reading = _list_stored_reading(version) | settings.get("data.reading", {"hides_rare_values": False})
+    lacking = (guess for guess, (option, since) in GUESSES_SINCE.items() if not reading.get(option, since <= version))
+    settings = {"data.skipped_guesses": [*lacking, *LATER_GUESSES], **settings, "data.reading": reading}
     return _upgrade_settings(settings)
 
 
@@ -368,6 +372,8 @@ def _upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
         return state
     state = _upgrade_numbered_checkpoint(state)
     about = dict(state["about"])
+    if "spec" in (about.get("data") or ()):
+        about["data"] = _mark_text_columns(about["data"], state.get("versions", {}).get("sparkdl"))
     if "settings" in about:
         about.setdefault("bag_settings", about["settings"])
         about |= {"settings": _upgrade_settings(about["settings"]), "inferred": _recover_inferred(about)}
@@ -416,8 +422,6 @@ def _upgrade_numbered_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
     data = about.get("data") or {}
     version = data.get("spec", {"defaults_version": 2}).get("defaults_version", 1) or LAST_VERSION
     about["reading"] = _list_stored_reading(version)
-    if "spec" in data:
-        about["data"] = _mark_text_columns(data, state.get("versions", {}).get("sparkdl"))
     if "settings" in about:
         about["bag_settings"] = _select_bag_settings(about["settings"])
         about["settings"] = _upgrade_settings(about["settings"])

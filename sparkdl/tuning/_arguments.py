@@ -61,6 +61,7 @@ def resolve_search(
         strategy=settings.strategy,
         importer=modules.import_first,
         rate_chooses_tuning=options.rate_chooses_tuning and "optimizer.lr" not in keys,
+        journal=saved,
     )
     request = adapt_to_columns(request)
     resolved = request.settings

@@ -96,6 +96,7 @@ INFERENCE_KEYS = {
 }
 FOLLOWS_FIT = "tune.follows_fit"  # likewise
 COLUMNS = "data.decided"
+SKIPPED_GUESSES = "data.skipped_guesses"
 
 
 def search(
@@ -347,6 +348,7 @@ def _choose_shared_inference(
         infers_kinds=inference.infers_kinds and start.is_from_scratch,
         chooses_holdout=inference.chooses_holdout and saved.get(FOLLOWS_FIT, not saved),
         has_monitored_metric=True,
+        skipped=tuple(saved.get(SKIPPED_GUESSES, ())),
     )
 
 
@@ -398,6 +400,7 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "data.reading": info.spec.reading._asdict(),
         **{key: getattr(trial_factory.shard_cache.inference, name) for key, name in INFERENCE_KEYS.items()},
         FOLLOWS_FIT: trial_factory.follows_fit,
+        SKIPPED_GUESSES: list(trial_factory.shard_cache.inference.skipped),
     }
     if (columns := trial_factory.shard_cache.columns) is not None:
         rest[COLUMNS] = columns.to_json()

@@ -129,8 +129,11 @@ def _fold_units(units: pa.Array) -> pa.Array:
     return pc.replace_substring_regex(keys, rf"^(#..+)s({_CASED}?)$", r"\1\2").take(coded.indices)
 
 
-def remove_unit(texts: pa.Array, unit: str) -> pa.Array:
-    """Rewrite the trimmed strings that are amounts in `unit`, in any letter case, as their numbers. Keep the others."""
+def remove_unit(texts: pa.Array, unit: str, folds: bool = True) -> pa.Array:
+    """Rewrite the trimmed strings that are amounts in `unit` as their numbers. `folds` allows any letter case."""
+    if not folds:
+        numbers, units = _split_amounts(texts)
+        return pc.if_else(pc.is_in(units, pa.array([unit, unit[:2] + unit[2:].removesuffix("s")])), numbers, texts)
     is_code = unit.isalpha() and is_currency(unit)  # which is recognized before a number only in its usual spelling
     numbers, units = _split_amounts(pc.replace_substring_regex(texts, f"(?i){unit}", unit) if is_code else texts)
     is_known = pc.equal(units, unit).fill_null(False)
@@ -171,11 +174,11 @@ def is_currency(unit: str) -> bool:
     return re.fullmatch(_CURRENCY, unit) is not None
 
 
-def find_amount_unit(texts: pa.Array) -> tuple[str, int]:
+def find_amount_unit(texts: pa.Array, folds: bool = True) -> tuple[str, int]:
     """Return the usual spelling of the most frequent unit of these trimmed strings with its count, or ("", 0)."""
     units = _split_amounts(texts)[1].drop_null()
     units = units.filter(pc.not_equal(units, ""))
-    keys = _fold_units(units)
+    keys = _fold_units(units) if folds else units
     key, count = _find_most_frequent(keys)
     return _find_most_frequent(units.filter(pc.equal(keys, key)))[0], count
 
@@ -186,9 +189,9 @@ def _find_most_frequent(texts: pa.Array) -> tuple[str, int]:
     return text, count
 
 
-def find_unit(texts: pa.Array) -> str:
+def find_unit(texts: pa.Array, folds: bool = True) -> str:
     """Return the unit of most of these trimmed strings: their own, "h" for times of day, or "s" for other durations."""
-    unit, count = find_amount_unit(texts)
+    unit, count = find_amount_unit(texts, folds)
     hours = parse_durations(texts, "h").drop_null()
     is_common = count > MIN_UNIT_SHARE * len(texts)
     if is_common and (unit in SECONDS or count >= len(hours)):

@@ -13,6 +13,7 @@ from sparkdl.data.io.in_memory import convert_vectors
 from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.ml_attributes import count_declared_entries
 from sparkdl.data.source.base import Source
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
 from sparkdl.data.text.detection import MIN_PRESENT, MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
@@ -45,10 +46,10 @@ def detect_sparse_vectors(source: Source, names: Sequence[str]) -> dict[str, Spa
     return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}
 
 
-def examine_columns(source: Source, units: Mapping[str, str], missing: Sequence[str]) -> dict[str, Findings]:
+def examine_columns(source: Source, units: Mapping[str, str], spec: DataSpec) -> dict[str, Findings]:
     """Count the number and time formats that parse each string column. `units` maps each column to its unit, or ""."""
     findings: dict[str, Findings] = {name: Counter() for name in units}
-    count = partial(_count_findings, units, missing)
+    count = partial(_count_findings, units, spec.missing, spec.reading.folds_units)
     schema = "name string, finding array<string>, count long"
     for name, finding, rows in source.tally([*units], count, schema, "find the formats of string columns"):
         findings[name][tuple(finding)] += rows
@@ -56,9 +57,9 @@ def examine_columns(source: Source, units: Mapping[str, str], missing: Sequence[
 
 
 def _count_findings(
-    units: Mapping[str, str], missing: Sequence[str], batches: Iterable[pa.RecordBatch]
+    units: Mapping[str, str], missing: Sequence[str], folds: bool, batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    findings = examine_batches((batch.rename_columns([*units]) for batch in batches), missing, units=units)
-    for name, found in findings.items():
+    named = (batch.rename_columns([*units]) for batch in batches)
+    for name, found in examine_batches(named, missing, units=units, folds=folds).items():
         if found:
             yield pa.record_batch({"name": [name] * len(found), "finding": [*found], "count": [*found.values()]})

@@ -77,7 +77,7 @@ def may_hold_numbers_or_times(name: str, sample: pa.Array, missing: Sequence[str
     return bool(_list_fitting_formats(name, examine_strings(sample, missing)))
 
 
-def choose_unit(name: str, sample: pa.Array, missing: Sequence[str]) -> str:
+def choose_unit(name: str, sample: pa.Array, missing: Sequence[str], folds: bool = True) -> str:
     """Return the unit that the first rows of a string column have, or PERIOD, LEVELS or ""."""
     texts, _ = _count_distinct(sample, missing)
     if IDENTIFIER_NAME.search(name):
@@ -86,7 +86,7 @@ def choose_unit(name: str, sample: pa.Array, missing: Sequence[str]) -> str:
         return LEVELS
     if len(texts) <= MAX_CODES:
         return ""
-    return find_unit(texts) if convert_periods(texts[: formats.PROBE_ROWS]).null_count else PERIOD
+    return find_unit(texts, folds) if convert_periods(texts[: formats.PROBE_ROWS]).null_count else PERIOD
 
 
 def holds_padded_integers(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
@@ -102,11 +102,11 @@ def is_formatted(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
     return not _has_only_integers(findings) and bool(_list_fitting_formats(name, findings))
 
 
-def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "") -> Findings:
+def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "", folds: bool = True) -> Findings:
     """Count the evidence for each number and time format in a batch of strings.
 
     Words such as "on request" do not rule out a number format. The column's `unit`, such as "kg", is first removed from
-    the strings.
+    the strings, with `folds` in any letter case.
     """
     texts, rows = _count_distinct(values, missing)
     if not len(texts):
@@ -115,7 +115,7 @@ def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "")
     if unit == PERIOD:
         texts = pc.coalesce(convert_periods(texts), texts)
     elif unit:
-        texts = pc.coalesce(parse_durations(texts, unit).cast(pa.string()), remove_unit(texts, unit))
+        texts = pc.coalesce(parse_durations(texts, unit).cast(pa.string()), remove_unit(texts, unit, folds))
     readings = [formats.normalize_number_or_date_strings(texts, each) for each in formats.NUMBER_FORMATS[1:]]
     is_word = pc.ends_with(pc.coalesce(*readings), "inf").fill_null(True)
     numbers = texts.filter(pc.invert(is_word))
@@ -172,14 +172,18 @@ def _describe_numbers(numbers: pa.Array) -> Iterator[Finding]:
 
 
 def examine_batches(
-    batches: Iterable[pa.RecordBatch], missing: Sequence[str], *, units: Mapping[str, str] | None = None
+    batches: Iterable[pa.RecordBatch],
+    missing: Sequence[str],
+    *,
+    units: Mapping[str, str] | None = None,
+    folds: bool = True,
 ) -> dict[str, Findings]:
     """Apply `examine_strings` to each column of all batches. `units` has the unit of some columns."""
     findings: dict[str, Findings] = {}
     for batch in batches:
         for name, values in zip(batch.schema.names, batch.columns, strict=True):
             if _list_possible_formats(name, found := findings.setdefault(name, Counter())):
-                found.update(examine_strings(values, missing, unit=(units or {}).get(name, "")))
+                found.update(examine_strings(values, missing, unit=(units or {}).get(name, ""), folds=folds))
                 for text in _list_arguments(found, "number")[MAX_CODES + 1 :]:
                     del found["number", text]
     return findings

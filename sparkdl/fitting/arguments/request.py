@@ -71,6 +71,7 @@ class FitRequest:
         inferred: The features, the task and the network, if they were inferred. Checkpoints store them.
         value_counts: Tables of (value, count) by column. Vocabularies are built from these instead of from the rows.
         statistics: Target statistics whose column groups a new model reuses instead of choosing its own.
+        skipped_guesses: The `Inference.skipped` of the search whose winner the fit trains again.
         decisions: The settings so far, with their sources.
     """
 
@@ -94,6 +95,7 @@ class FitRequest:
     inferred: InferredConfig | None = field(default=None, kw_only=True, repr=False)
     value_counts: Mapping[str, pa.Table] | None = field(default=None, kw_only=True, repr=False)
     statistics: TargetStatistics | None = field(default=None, kw_only=True, repr=False)
+    skipped_guesses: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
     decisions: Sequence[Decision] = field(default=(), kw_only=True, repr=False)
 
     @property
@@ -130,12 +132,14 @@ def resolve_arguments(
     source: SettingSource = USER,
     knows_task: bool = False,
     rate_chooses_tuning: bool = True,
+    journal: Mapping[str, Any] | None = None,
 ) -> FitRequest:
     """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if arguments conflict.
 
     `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is recorded as
     the source of the arguments. `knows_task` is true if the caller has already run `detect_task`.
-    A search sets `rate_chooses_tuning` to False to keep a low learning rate from selecting full fine-tuning.
+    A search sets `rate_chooses_tuning` to False to keep a low learning rate from selecting full fine-tuning, and
+    passes the settings in the `journal` that it resumes.
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)
@@ -173,7 +177,8 @@ def resolve_arguments(
         decisions.append(Decision(full_tuning.SOURCE, flatten_network(settings.net)))
     if not knows_task and weights is None:
         data_spec = add_detected_task(data, data_spec, settings.loss, name_network(settings.net), plan)
-    data_spec, own_loss = resolve_several_labels(data, data_spec, settings.loss, settings.net, plan, weights)
+    read_resumed = partial(dict, journal) if journal else partial(read_resumed_settings, plan)
+    data_spec, own_loss = resolve_several_labels(data, data_spec, settings.loss, settings.net, read_resumed, weights)
     settings = replace(settings, loss=own_loss)
     data_spec, position_loss, default_net = resolve_label(data, data_spec, settings.loss, settings.net)
     if default_net is not None:

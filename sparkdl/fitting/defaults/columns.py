@@ -23,6 +23,8 @@ class Inference(NamedTuple):
         adds_statistics: Whether a new model gets target statistics where they help.
         reads_units: Whether a new model also finds amounts, durations, times of day and periods.
         embeds_integers: Whether any integer column may hold categorical codes, as in click-through rate models.
+        skipped: The guesses that a resumed search leaves out, because its trials were trained without them: "text",
+            "amounts", "vector numbers", "event fields", "late values" or "titles". Only `storage.upgrade` lists any.
     """
 
     detects_text: bool = False
@@ -33,6 +35,7 @@ class Inference(NamedTuple):
     adds_statistics: bool = False
     reads_units: bool = False
     embeds_integers: bool = False
+    skipped: tuple[str, ...] = ()
 
 
 def limit_inference(supported: Inference, given: DataSpec) -> Inference:

@@ -108,7 +108,7 @@ def decide(spec: DataSpec, columns: Sequence[ColumnProfile], inference: Inferenc
         if is_open and inference.infers_kinds and column.name not in (*spec.columns, *spec.text):
             guess = _guess_from_format(column, spec, inference)
         if column.attributes is not None:
-            guess = _Guess(_guess_vectors(column, spec, is_open))
+            guess = _Guess(_guess_vectors(column, spec, is_open, inference.skipped))
         elif guess.kind is None and column.values is not None and is_text(column.type):
             guess = _guess_other_strings(column, spec, inference, guess)
         guesses[column.name] = guess
@@ -167,7 +167,7 @@ def _guess_string_kind(column: ColumnProfile, spec: DataSpec, inference: Inferen
         kind = apply_unit(kind, unit, findings)
     are_codes = inference.marks_ambiguous and unit == "" and holds_numeric_codes(name, findings, kind)
     if kind is None or are_codes:
-        reads_amounts = inference.reads_units and inference.marks_ambiguous
+        reads_amounts = inference.reads_units and inference.marks_ambiguous and "amounts" not in inference.skipped
         return _guess_amounts(spec, name, column.values, findings, numbers) if reads_amounts else None, are_codes
     if isinstance(kind, Number):
         # The model must not spell out a rare word. As a category, a lenient column would accept any later value.
@@ -195,19 +195,19 @@ def _guess_amounts(
 def _guess_other_strings(column: ColumnProfile, spec: DataSpec, inference: Inference, so_far: _Guess) -> _Guess:
     """Recognize free text, dates or amounts in mixed formats, and titles, in this order. Otherwise return `so_far`."""
     values = column.values
-    text = detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing) if inference.detects_text else None
-    if text and not (inference.reads_units and are_wordy_dates(values)):
+    detects = inference.detects_text and "text" not in inference.skipped
+    rereads = inference.reads_units and "amounts" not in inference.skipped
+    text = detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing) if detects else None
+    if text and not (rereads and are_wordy_dates(values)):
         return so_far._replace(kind=text)
     if so_far.is_ambiguous or column.name in spec.ambiguous or not holds_plain_strings(column.field, spec):
         return so_far
     adapts = inference.infers_kinds
     reads_twice = adapts and inference.marks_ambiguous
-    if inference.reads_units and (
-        kind := reread_strings(column.name, values, spec.missing, adapts=adapts, reads_twice=reads_twice)
-    ):
+    if rereads and (kind := reread_strings(column.name, values, spec.missing, adapts=adapts, reads_twice=reads_twice)):
         return _Guess(kind, isinstance(kind, Category), is_lenient=True)
-    is_title = inference.detects_text and not IDENTIFIER_NAME.search(column.name) and are_titles(values, spec.missing)
-    return so_far._replace(kind=Text()) if is_title else so_far
+    may_be_title = detects and "titles" not in inference.skipped and not IDENTIFIER_NAME.search(column.name)
+    return so_far._replace(kind=Text()) if may_be_title and are_titles(values, spec.missing) else so_far
 
 
 def _describe_periods(frequency: str) -> Time:
@@ -231,7 +231,7 @@ def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
     return {name: kind for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers}
 
 
-def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool) -> SparseVector | None:
+def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool, skipped: Sequence[str]) -> SparseVector | None:
     """Return the kind of undeclared wide sparse vectors. Warn of vectors that need a setting."""
     name = column.name
     if declared := list_word_counts(spec).get(name):
@@ -244,9 +244,11 @@ def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool) -> Spar
                 list(numbers),
             )
         return None
-    kind = detect_text_or_sparse_vector(pa.chunked_array([column.values])) if is_open else None
+    kind = (
+        detect_text_or_sparse_vector(pa.chunked_array([column.values])) if is_open and "text" not in skipped else None
+    )
     if isinstance(kind, SparseVector):
-        return replace(kind, numbers=_find_vector_numbers(column, kind.size))
+        return kind if "vector numbers" in skipped else replace(kind, numbers=_find_vector_numbers(column, kind.size))
     if size := measure_word_vectors(cast(pa.Array, column.values)[:DENSITY_ROWS]):
         # A dense reading keeps the model exportable to ONNX.
         inform(

@@ -50,10 +50,11 @@ GROUPS = {"number": "numbers", "category": "categories", "time": "times"}
 Guess = Callable[[pa.Table, DataSpec], DataSpec]  # see `guess_columns`
 
 
-def infer_event_fields(spec: DataSpec, source: Source, guess: Guess) -> DataSpec:
+def infer_event_fields(spec: DataSpec, source: Source, guess: Guess | None) -> DataSpec:
     """Return `spec` with the fields of each events column inferred.
 
-    The rows are sampled uniformly, because the first rows often have no events yet.
+    The rows are sampled uniformly, because the first rows often have no events yet. Without `guess`, a field's kind
+    follows from its type and its name, and times without a zone are in UTC.
     """
     lists = [f for f in source.get_fields(spec.features) if is_list(f.type) and pa.types.is_struct(f.type.value_type)]
     kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Events)}
@@ -62,12 +63,12 @@ def infer_event_fields(spec: DataSpec, source: Source, guess: Guess) -> DataSpec
     if not (kinds or undeclared) or not (batches := source.sample_uniformly(names, SAMPLE_ROWS)):
         return spec
     sample = pa.Table.from_batches(batches).select(names)
-    kinds |= {name: Events() for name in undeclared if holds_events(sample[name].type, sample[name])}
+    kinds |= {name: Events() for name in undeclared if holds_events(sample[name].type, guess and sample[name])}
     inferred = {name: _infer_events(name, kind, sample, spec, guess) for name, kind in kinds.items()}
     return replace(spec, columns={**spec.columns, **inferred})
 
 
-def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, guess: Guess) -> Events:
+def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, guess: Guess | None) -> Events:
     """Complete the `Events` kind of the column `name`, from a sample of all features and of any `valid_time` column.
 
     Raises:
@@ -89,23 +90,25 @@ def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, gu
             f"The events in column {name!r} have the fields {format_names(events)}; got {unknown[0]!r} in "
             "data.columns. Correct the name."
         )
-    kind = given
+    kind = given if guess else replace(given, zone=given.zone or "UTC")
     columns = {each: decode_arrow_encodings(sample[each].combine_chunks()) for each in sample.column_names}
     if not (given.numbers or given.categories or given.times):
         # Fields whose names differ only in letter case are one field, unless an event has both.
         spellings = {key.lower(): key for key in (*reversed(events), *named)}
-        matched = match_fields(events, [key if _has_twin(key, events) else spellings[key.lower()] for key in events])
+        matched = match_fields(
+            events, [k if not guess or _has_twin(k, events) else spellings[k.lower()] for k in events]
+        )
         encoded = {key: values for key, values in events.items() if key in matched and _is_encoded(values.type)}
-        kind = _guess_kinds(name, given, matched | encoded, spec, guess)
+        kind = _guess_kinds(name, kind, matched | encoded, spec, guess) if guess else _list_by_type(kind, matched)
         kind = _choose_fields(name, kind, matched, row, spec)
         if kind.times and not (kind.time or kind.age):
             kind = _find_row_time(name, kind, spec, columns, matched[kind.times[0]], row)
-        matches = _find_matches(kind, matched, {each: columns[each] for each in spec.features})
+        matches = _find_matches(kind, matched, {each: columns[each] for each in spec.features}, by_type=not guess)
         kind = replace(kind, matches=given.matches or tuple(matches)[:MAX_MATCHES])
     if kind.time and kind.times and not kind.zone:
         zone = find_zone(columns[kind.time], *match_fields(events, kind.times[:1]).values())
         kind = replace(kind, zone=zone or "UTC")  # or each scored batch would choose its own
-    if kind.time and kind.time not in kind.kinds and is_text(columns[kind.time].type):
+    if guess and kind.time and kind.time not in kind.kinds and is_text(columns[kind.time].type):
         found = guess(sample.select([kind.time]), spec).columns[kind.time]
         if isinstance(found, Time) and found.format not in ("", ISO):
             kind = replace(kind, kinds={**kind.kinds, kind.time: describe_parsing(found)})
@@ -206,6 +209,21 @@ def _guess_kinds(name: str, given: Events, events: Mapping[str, pa.Array], spec:
     return replace(given, kinds=kinds, **listed)
 
 
+def _list_by_type(given: Events, events: Mapping[str, pa.Array]) -> Events:
+    groups = {key: _classify(key, events[key]) for key in sorted(events)}
+    listed: dict[str, Any] = {group: [key for key in groups if groups[key] == group] for group in GROUPS.values()}
+    return replace(given, **listed)
+
+
+def _classify(name: str, values: pa.Array) -> str:
+    """Return the list of `Events` that a field's type and name suggest, or "" if its type is unsupported."""
+    if _holds_times(name, values) and not (is_text(values.type) and Field(name, Time()).holds_numbers(values)):
+        return "times"
+    if is_text(values.type) or (is_integral_type(values.type) and IDENTIFIER_NAME.search(name)):
+        return "categories"
+    return "numbers" if is_number(values.type) or is_time_span(values.type) else ""
+
+
 def _is_scalar(dtype: pa.DataType) -> bool:
     return bool(is_number(dtype) or is_text(dtype) or pa.types.is_temporal(dtype))
 
@@ -260,14 +278,16 @@ def _choose_fields(name: str, kind: Events, events: Mapping[str, pa.Array], row:
 
 
 def _find_matches(
-    kind: Events, events: Mapping[str, pa.Array], columns: Mapping[str, pa.Array]
+    kind: Events, events: Mapping[str, pa.Array], columns: Mapping[str, pa.Array], *, by_type: bool
 ) -> Iterator[tuple[str, str]]:
     """Yield the pairs (event field, row column) that have the same name and type, or largely the same strings."""
     for key in dict.fromkeys(key for key in (*kind.categories, *kind.numbers) if key in columns):
         field, values = kind.get_field(key), columns[key]
-        if _holds_times(key, values):
+        if by_type:
+            is_alike = _classify(key, values) == _classify(key, events[key])
+        elif _holds_times(key, values):
             continue
-        if isinstance(field.kind, Category):
+        elif isinstance(field.kind, Category):
             is_alike = is_text(values.type) or is_integral_type(values.type)
         elif is_text(values.type):
             is_alike = bool(np.count_nonzero(~np.isnan(field.read_numbers(values))) > len(values.drop_null()) / 2)

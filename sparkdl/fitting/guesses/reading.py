@@ -37,7 +37,7 @@ SAMPLE_BYTES = 32 << 20
 
 def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> Columns:
     """Decide the column kinds of a new model, as far as `inference` allows guesses."""
-    described = infer_event_fields(spec, source, guess_columns)
+    described = infer_event_fields(spec, source, None if "event fields" in inference.skipped else guess_columns)
     events = {name: kind for name, kind in described.columns.items() if kind is not spec.columns.get(name)}
     columns = encodings.decide(described, describe(source, described, inference, possible_codes), inference)
     return replace(columns, kinds={**events, **columns.kinds})
@@ -73,12 +73,13 @@ def describe(source: Source, spec: DataSpec, inference: Inference, codes: Collec
     undeclared = [field for field in fields if field.name not in spec.columns]
     open_fields = undeclared if encodings.takes_guesses(spec, fields) else []
     names = [field.name for field in open_fields if _needs_sample(field, spec, inference)]
-    values = complete_samples(source, source.sample_values(names), spec.missing)
+    values = source.sample_values(names)
+    values = values if "late values" in inference.skipped else complete_samples(source, values, spec.missing)
     strings = [f.name for f in open_fields if inference.infers_kinds and encodings.holds_plain_strings(f, spec)]
     units = {name: "" for name in strings if may_hold_numbers_or_times(name, values[name], spec.missing)}
     others = [name for name in strings if inference.reads_units and name not in units]
-    units |= {name: unit for name in others if (unit := choose_unit(name, values[name], spec.missing))}
-    findings = examine_columns(source, units, spec.missing) if units else {}
+    units |= {n: unit for n in others if (unit := choose_unit(n, values[n], spec.missing, spec.reading.folds_units))}
+    findings = examine_columns(source, units, spec) if units else {}
     vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if inference.detects_text else []
     if inference.detects_text and not spec.shape:
         vectors += list_vectors(source, [field.name for field in undeclared], MAX_ENTRIES + 1)

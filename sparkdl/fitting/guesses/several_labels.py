@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -26,8 +26,7 @@ from sparkdl.fitting.guesses.labels import collect_distinct
 from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 from sparkdl.fitting.guesses.reading import infer_label_unit
 from sparkdl.fitting.guesses.selection import Selection
-from sparkdl.fitting.guesses.stored import read_resumed_settings, read_stored_spec
-from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.fitting.guesses.stored import read_stored_spec
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION, TASKS, is_fallback_loss, rules_out_classes
 
@@ -61,11 +60,12 @@ def needs_own_tasks(
 
 
 def resolve_several_labels(
-    source: Source, spec: DataSpec, loss: Any, net: Any, plan: CheckpointPlan | None, weights: object
+    source: Source, spec: DataSpec, loss: Any, net: Any, read_resumed: Callable[[], Mapping[str, Any]], weights: object
 ) -> tuple[DataSpec, Any]:
     """Return the spec with each label's task, classes and unit, and the loss, if the task is or should be "multitask".
 
     A resumed run keeps its tasks and the order of its classes, and so does a fit that fine-tunes `weights`.
+    `read_resumed` returns the flattened settings of a checkpoint or a search's journal, or {} for a new run.
 
     Raises:
         ConfigError: If the tasks do not match the labels.
@@ -76,8 +76,8 @@ def resolve_several_labels(
     is_open = has_no_loss and spec.task_name is None and not rules_out_classes(spec) and len(names) > 1
     if source.data is None or not ((is_open and not _takes_labels(net, spec)) or spec.task_name == MULTITASK):
         return spec, loss
-    resumed = read_resumed_settings(plan)
-    if is_open and resumed and resumed.get("data.task") != MULTITASK:
+    resumed = read_resumed()
+    if is_open and resumed and not any(key.startswith("data.label_tasks.") for key in resumed):
         return spec, loss
     if len(names) < 2 or not spec.label_tasks.keys() <= {*names}:
         raise ConfigError(

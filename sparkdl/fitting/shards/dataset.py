@@ -257,6 +257,7 @@ def choose_inference(request: FitRequest) -> Inference:
         adds_statistics=recipe.reads_target_statistics and allows_dropout,
         reads_units=True,
         embeds_integers=getattr(recipe, "name", None) in CLICK_NETWORKS,
+        skipped=request.skipped_guesses,
     )
     return limit_inference(supported, request.spec)
 

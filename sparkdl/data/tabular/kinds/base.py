@@ -236,6 +236,7 @@ class TableColumn:
     arrow_type: pa.DataType = field(default=pa.null(), compare=False, repr=False, kw_only=True)
     origin: str = field(default="", repr=False, kw_only=True)
     is_lenient: bool = field(default=False, kw_only=True, compare=False)  # see `DataSpec.lenient`
+    folds_units: bool = field(default=True, kw_only=True, compare=False, repr=False)  # see `ReadingOptions`
     scale: int | None = field(default=None, compare=False, repr=False, kw_only=True)
 
     @property

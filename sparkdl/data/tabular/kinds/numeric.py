@@ -126,7 +126,7 @@ class Number(Kind):
             return read(column, values, missing, problems)
         texts = trim_and_mask_missing(values, missing)
         durations = quantities.parse_durations(texts, self.unit)
-        amounts = pc.if_else(durations.is_null(), quantities.remove_unit(texts, self.unit), None)
+        amounts = pc.if_else(durations.is_null(), quantities.remove_unit(texts, self.unit, column.folds_units), None)
         x: Array = durations.to_numpy(zero_copy_only=False)
         return np.where(np.isnan(x), read(column, amounts, missing, problems), x)
 
