@@ -56,6 +56,8 @@ class ReadingOptions(NamedTuple):
             does not take.
         hides_rare_values: Whether encoders omit the values of very few rows. Only a search's journal stores it, because
             the weights in a journal need the encoders of their trials, which are fitted again.
+        doubts_classes: Whether markers such as "NA" are no classes, and labels that resemble amounts or ids are
+            rejected. Only a search's journal stores it, because a model or a checkpoint lists its classes.
     """
 
     adapts_encodings: bool = True
@@ -84,6 +86,7 @@ class ReadingOptions(NamedTuple):
     crops_arrays: bool = True
     skips_unused_parameters: bool = True
     hides_rare_values: bool = True
+    doubts_classes: bool = True
 
     def keep_encodings(self) -> ReadingOptions:
         """Return the options of a fit that starts from these options' model: the defaults, except for `ENCODINGS`."""

@@ -718,7 +718,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     for name in unset:
         del table[name]
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
-    del reading["hides_rare_values"]
+    del reading["hides_rare_values"], reading["doubts_classes"]
     is_lowered = not is_omitted(spec.min_category_count) and spec.min_category_count < MIN_STORED_ROWS
     lowered = {"stores_rare_values": True} if is_lowered else {}
     return {"spec": table, "omitted": omitted, "reading": reading, **lowered}

@@ -362,6 +362,7 @@ def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
     """Upgrade a journal. Up to 0.10.0 it holds no description of the columns, so a search must guess them as it did."""
     version = LAST_VERSION if "run" in settings else settings.pop("data.defaults_version", 1) or LAST_VERSION
     reading = _list_stored_reading(version) | settings.get("data.reading", {"hides_rare_values": False})
+    reading.setdefault("doubts_classes", reading.get("checks_labels", version >= 3))
     lacking = (guess for guess, (option, since) in GUESSES_SINCE.items() if not reading.get(option, since <= version))
     settings = {"data.skipped_guesses": [*lacking, *LATER_GUESSES], **settings, "data.reading": reading}
     return _upgrade_settings(settings)

@@ -281,6 +281,8 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     spec = packing.spec
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()
+    if not spec.reading.doubts_classes:
+        return ()
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
     if spec.handle_invalid == "skip":
         return tuple(markers)

@@ -22,6 +22,8 @@ def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> Non
     """Raise DataError if the labels cannot be classes, or may be regression targets or tags and no task is declared."""
     if spec.label in spec.text:
         return
+    if not spec.reading.doubts_classes:
+        return
     labels = sorted(rows_per_label)
     start = f"column {spec.label!r} has {len(labels):,} different values"
     is_many = len(labels) > MAX_IRREGULAR_CLASSES

@@ -6,11 +6,14 @@ import json
 import shutil
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 import sparkdl
 from sparkdl.data import Text
+from sparkdl.storage.records import encode_checksummed_json
 from sparkdl.storage.upgrade import upgrade
+from sparkdl.tuning import search
 from tests.support.guessed_runs import SPECS, make_rows, predict, run
 from tests.support.releases import GOLDEN
 
@@ -44,6 +47,19 @@ def test_a_resumed_model_scores_and_fine_tunes_on_any_letter_case_of_its_unit(tm
 def test_a_new_search_skips_no_guess(tmp_path):
     columns = run("search/strings", tmp_path / "run", 1).data.spec.columns
     assert (type(columns["title"]), type(columns["late"]), columns["weight"].unit) == (Text, Text, "kg")
+
+
+@pytest.mark.long
+def test_a_search_of_the_first_releases_keeps_a_class_that_looks_missing(tmp_path):
+    about = {"data.defaults_version": 2, "data.kind": "data_spec", "model.kind": "model_config"}
+    about |= {"model.name": "mlp", "strategy.name": "auto", "tune.sampler.name": "grid"}
+    (tmp_path / "search.json").write_bytes(encode_checksummed_json({"about": about, "records": []}))
+    rows = pa.table({"x": range(90), "y": ["a", "b", "NA"] * 30})
+    spec = {"features": ["x"], "label": "y", "valid_fraction": 0.2}
+    options = {"sampler": "grid", "slots": 1, "training": {"epochs": 1}}
+    model = search(rows, "mlp", spec, {"optimizer.lr": [0.01]}, folder=tmp_path, **options).model
+    assert set(model.data.classes) == {"a", "b", "NA"}
+    assert "doubts_classes" not in model.data.to_json()["reading"]
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ SPARK = tuple(
     )
 )
 # Only the migration interprets a version of the defaults. The others accept the key from a configuration.
-VERSION_READERS = {"sparkdl/storage/upgrade.py", "sparkdl/data/spec.py"}
+VERSION_READERS = {"sparkdl/storage/upgrade.py"}
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
