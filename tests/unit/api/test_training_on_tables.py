@@ -141,7 +141,9 @@ def test_fine_tuning_indexes_new_categories(tmp_path: Path) -> None:
     assert vectors(then).shape[0] == vectors(first).shape[0] + 1
     np.testing.assert_allclose(vectors(then)[:-1], vectors(first), atol=1e-6)
     assert vectors(then)[-1].any()
-    assert new.features[0].export_fitted_state() == old.features[0].export_fitted_state()  # scaling stays
+    before, after = (encoder.features[0].export_fitted_state() for encoder in (old, new))
+    assert {*after.pop("knots")} > {*before.pop("knots")}  # the range grows
+    assert after == before  # scaling stays
     known = people(50, seed=2)
     np.testing.assert_allclose(then.predict(known), first.predict(known), atol=1e-5)
 
