@@ -38,7 +38,7 @@ def align_events(rows: list[Row], column: str, fields: Sequence[str], allows_omi
     Raises:
         DataError: If every event omits a field, unless `allows_omitted`.
     """
-    histories = [row[column] if isinstance(row.get(column), list) else [] for row in rows]
+    histories: list[list[Any]] = [row[column] if isinstance(row.get(column), list) else [] for row in rows]
     events = [match_row(event, fields) for history in histories for event in history if isinstance(event, dict)]
     if events and not allows_omitted and (absent := [name for name in fields if not any(name in e for e in events)]):
         raise DataError(f"All events in column {column!r} omit the field {absent[0]!r}. Add it. {NULL_REMEDY}")
