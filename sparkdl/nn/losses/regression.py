@@ -119,9 +119,6 @@ class LogLinkLoss(ElementwiseLoss, TargetScalingLoss):
     def to_predictions(self, z: Array) -> Array:
         return np.asarray(np.exp(z.clip(-MAX_LOG_MEAN, MAX_LOG_MEAN)) * np.array(self.scale, z.dtype))
 
-    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
-        return replace(self, scale=[value if value > 0 else 1.0 for value in mean])  # type: ignore[type-var]
-
 
 @dataclass(frozen=True)
 class Poisson(LogLinkLoss):
@@ -139,6 +136,9 @@ class Poisson(LogLinkLoss):
 
     scale: Sequence[float] = field(default=(1.0,), kw_only=True)
 
+    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+        return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
+
 
 @dataclass(frozen=True)
 class Tweedie(LogLinkLoss):
@@ -155,6 +155,9 @@ class Tweedie(LogLinkLoss):
 
     power: float = 1.5
     scale: Sequence[float] = field(default=(1.0,), kw_only=True)
+
+    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+        return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
 
 
 def compute_deviance(y: Array, mu: Array, power: float) -> Array:
