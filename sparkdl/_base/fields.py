@@ -45,7 +45,7 @@ class OverridableDefaultStr(str):
 
 
 class HardwareDefaultStr(OverridableDefaultStr):
-    """A default that only the hardware may replace. It is right everywhere, so `dataclasses.asdict` drops the mark."""
+    """A default that sparkdl may change to suit the hardware. `dataclasses.asdict` turns it into a plain string."""
 
     def __deepcopy__(self, memo: dict[int, Any]) -> str:
         return self if memo else str(self)  # `asdict` copies each value on its own

@@ -120,7 +120,7 @@ def _estimate_chances(sample: Array) -> Array:
 
 
 def _is_counter(sample: Array, column: int, rows: int) -> bool:
-    """Return whether a column holds integers that span about the number of `rows`, and may hide duplicates."""
+    """Return whether a column looks like a row number, which may be all that distinguishes duplicate rows."""
     codes = sample[:, column]
     if (codes >= 0).any() or not rows / 2 <= np.ptp(codes) <= 2 * rows:
         return False

@@ -86,7 +86,7 @@ def infer_network(source: Source, data: DataConfig, given: Selection) -> Inferre
 def _profile(
     source: Source, sample: pa.Table, names: Sequence[str], spec: DataSpec, path: str
 ) -> tuple[ColumnProfile, ...]:
-    """Profile the sampled columns. A string column that the first rows lack is judged by its later values."""
+    """Profile the sampled columns. For a string column that is empty in the first rows, use its later values."""
     strings = (name for name in names if is_text(get_logical_type(sample[name].type)))
     first = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in strings}
     return profile_columns(sample, names, source.rows, path, complete_samples(source, first, spec.missing))

@@ -107,7 +107,7 @@ def resolve_several_labels(
 
 
 def _recall(spec: DataSpec, key: str, resumed: Mapping[str, Any], parent: DataSpec | None) -> dict[str, Any]:
-    """Return a setting by label, from the spec, else from the resumed run, else from the initial model."""
+    """Return each label's value of the setting `key`. The spec takes precedence over `resumed`, then `parent`."""
     own, inherited = getattr(spec, key), getattr(parent, key, {})
     found = {n: own.get(n) or resumed.get(f"data.{key}.{n}") or inherited.get(n) for n in spec.label_columns}
     return {name: value for name, value in found.items() if value}
