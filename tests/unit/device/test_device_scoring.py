@@ -343,7 +343,7 @@ def test_threads_work_ahead_in_order_and_stop_at_an_error():
 def test_the_commands_take_a_device(table, tmp_path, passes, monkeypatch):
     from sparkdl.cli.commands import evaluate, predict
 
-    for module in ("_engine", "commands.predict"):  # another test may have started a session
+    for module in ("_engine", "commands.predict", "commands.evaluate"):  # another test may have started a session
         monkeypatch.setattr(f"sparkdl.cli.{module}.is_spark_requested", lambda _: False)
     model, rows = table
     model.save(tmp_path / "model")
