@@ -76,9 +76,17 @@ DROPPED_OPTIONS = frozenset({
     "checks_labels", "detects_text", "finds_numbers", "follows_modules", "forgives_guesses", "guesses_features",
     "max_irregular_classes", "reads_contents", "reviews_guesses", "splits_amounts",
 })  # fmt: skip
-# The `Inference.skipped` guesses of a search journal, with the dropped option and the version that switched each on.
+# The guesses that a search journal may skip, with the dropped option and the version that switched each on.
 GUESSES_SINCE = {"text": ("detects_text", 2), "amounts": ("splits_amounts", 8), "vector numbers": ("finds_numbers", 8)}
 LATER_GUESSES = ("event fields", "late values", "titles")  # which came after 0.10.0
+# The guesses that the journals of 0.10.0 and earlier switched on with a setting each.
+GUESS_SWITCHES = {
+    "kinds": "data.infers_kinds",
+    "ambiguous": "data.marks_ambiguous",
+    "units": "data.reads_units",
+    "statistics": "data.adds_statistics",
+    "holdout": "tune.follows_fit",
+}
 # The keys of [data], and of its columns by kind, that the inference of the features may have set.
 INFERRED_KEYS = ("mean", "pad", "standardize", "std", "valid_fraction")
 INFERRED_KINDS = {
@@ -363,7 +371,10 @@ def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
     version = LAST_VERSION if "run" in settings else settings.pop("data.defaults_version", 1) or LAST_VERSION
     reading = _list_stored_reading(version) | settings.get("data.reading", {"hides_rare_values": False})
     reading.setdefault("doubts_classes", reading.get("checks_labels", version >= 3))
-    lacking = (guess for guess, (option, since) in GUESSES_SINCE.items() if not reading.get(option, since <= version))
+    lacking = [guess for guess, (option, since) in GUESSES_SINCE.items() if not reading.get(option, since <= version)]
+    lacking += [guess for guess, key in GUESS_SWITCHES.items() if not settings.get(key)]
+    for key in set(GUESS_SWITCHES.values()) - {"tune.follows_fit"}:
+        settings.pop(key, None)
     settings = {"data.skipped_guesses": [*lacking, *LATER_GUESSES], **settings, "data.reading": reading}
     return _upgrade_settings(settings)
 

@@ -144,7 +144,7 @@ class TrialJournal:
             stored = read_checksummed_json(self._files, path)
             check_format_version(stored, FORMAT_VERSION, f"The search journal {path}")
             stored_settings = redact(upgrade("journal", stored["about"]))
-            del stored_settings["data.reading"]  # which the search has adopted
+            del stored_settings["data.reading"], stored_settings["data.skipped_guesses"]  # which the search has adopted
             records = [TrialRecord.from_json(record) for record in stored["records"]]
         except FileNotFoundError:
             return []

@@ -46,14 +46,12 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.fitting.arguments.base_models import identify_base_model
 from sparkdl.fitting.arguments.presets import Preset
-from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.arguments.settings import Build
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
-from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses.allowed import NEED_DROPOUT, Guesses
 from sparkdl.fitting.guesses.columns import Columns
-from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point
+from sparkdl.fitting.plan.resume import find_starting_point
 from sparkdl.fitting.run.verdict import allow_for_selection
-from sparkdl.fitting.shards.dataset import choose_inference
 from sparkdl.nn import Layer
 from sparkdl.samplers import Sampler, Trial
 from sparkdl.samplers.independent import GridSearch
@@ -90,11 +88,7 @@ log = logging.getLogger(__name__)
 
 MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
-# The saved settings with their fields in `Inference`. A missing one is false.
-INFERENCE_KEYS = {
-    f"data.{name}": name for name in ("infers_kinds", "marks_ambiguous", "reads_units", "adds_statistics")
-}
-FOLLOWS_FIT = "tune.follows_fit"  # likewise
+FOLLOWS_FIT = "tune.follows_fit"  # false in a journal that lacks it
 COLUMNS = "data.decided"
 SKIPPED_GUESSES = "data.skipped_guesses"
 
@@ -291,9 +285,9 @@ def run_search(
         saved = read_search_settings(files, folder)
         reading = ReadingOptions(**saved["data.reading"]) if saved else None
         start = replace(start, options=get_run_options(saved), reading=reading)
-        inference = _choose_shared_inference(request, tune, start, saved)
+        request = replace(request, skipped_guesses=_list_skipped_guesses(tune, saved), is_ranked=True)
         varies_data = any(key.partition(".")[0] in ("data", *HISTORY_TASKS) for key in tune.space.distributions)
-        shard_cache = ShardCache(request, start, inference, tune.workers, master, shares_columns=not varies_data)
+        shard_cache = ShardCache(request, start, tune.workers, master, shares_columns=not varies_data)
         stack.enter_context(shard_cache)
         if saved.get(COLUMNS) and not varies_data:
             shard_cache.columns = Columns.from_json(saved[COLUMNS])
@@ -331,25 +325,10 @@ def run_search(
     return result
 
 
-def _choose_shared_inference(
-    request: FitRequest, tune: TuneConfig, start: StartingPoint, saved: Mapping[str, Any]
-) -> Inference:
-    """Return the `Inference` options, which say what is inferred from the data, for all trials of a search.
-
-    `saved` holds the settings in the journal of a resumed search, which keeps its column encodings and validation
-    split.
-    """
-    inference = choose_inference(request)
-    if saved:
-        inference = inference._replace(**{name: saved.get(key, False) for key, name in INFERENCE_KEYS.items()})
-    if {"model", "model.name"} & {*tune.space.distributions}:
-        inference = inference._replace(detects_text=False, adds_statistics=False)
-    return inference._replace(
-        infers_kinds=inference.infers_kinds and start.is_from_scratch,
-        chooses_holdout=inference.chooses_holdout and saved.get(FOLLOWS_FIT, not saved),
-        has_monitored_metric=True,
-        skipped=tuple(saved.get(SKIPPED_GUESSES, ())),
-    )
+def _list_skipped_guesses(tune: TuneConfig, saved: Mapping[str, Any]) -> Guesses:
+    """Return the guesses that no trial may make. `saved` holds the settings in the journal of a resumed search."""
+    skipped: Guesses = frozenset(saved.get(SKIPPED_GUESSES, ()))
+    return skipped | NEED_DROPOUT if {"model", "model.name"} & {*tune.space.distributions} else skipped
 
 
 def _create_trial_thread(spark: SparkSession | None, target: Callable[[], None], name: str) -> Thread:
@@ -398,9 +377,8 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "data.rows": info.checksum,
         RUN: trial_factory.start.options._asdict(),
         "data.reading": info.spec.reading._asdict(),
-        **{key: getattr(trial_factory.shard_cache.inference, name) for key, name in INFERENCE_KEYS.items()},
         FOLLOWS_FIT: trial_factory.follows_fit,
-        SKIPPED_GUESSES: list(trial_factory.shard_cache.inference.skipped),
+        SKIPPED_GUESSES: sorted(trial_factory.shard_cache.request.skipped_guesses),
     }
     if (columns := trial_factory.shard_cache.columns) is not None:
         rest[COLUMNS] = columns.to_json()

@@ -13,7 +13,6 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.data.spec import DataSpec
 from sparkdl.fitting.arguments.request import FitRequest
-from sparkdl.fitting.defaults.columns import Inference
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.shards.dataset import add_statistics, open_examples
@@ -37,7 +36,6 @@ class ShardCache(AbstractContextManager["ShardCache"]):
     Args:
         request: The fit that the trials vary. It supplies the data, the classes and the recipe.
         start: The pretrained model to start from, whose classes and feature scaling are reused.
-        inference: What new models infer from the data.
         workers: Number of workers per trial.
         master: The local backend, "threads" or "processes".
         shares_columns: Whether all trials have the same [data] section, so that their columns are decided once.
@@ -50,14 +48,12 @@ class ShardCache(AbstractContextManager["ShardCache"]):
         self,
         request: FitRequest,
         start: StartingPoint,
-        inference: Inference,
         workers: int,
         master: Master,
         *,
         shares_columns: bool,
     ) -> None:
         self.request = request
-        self.inference = inference
         self.columns: Columns | None = None
         self._shares_columns = shares_columns
         self._start = start
@@ -83,12 +79,12 @@ class ShardCache(AbstractContextManager["ShardCache"]):
             for key, cached in self._cache:
                 if key == cache_key:
                     return cached
-            opened = open_examples(self.request, spec, self._start, self.inference, self._stack, [], self.columns)
+            opened = open_examples(self.request, spec, self._start, self._stack, [], self.columns)
             source, final, columns = opened
             self.columns = columns if self._shares_columns else None
             backend = create_backend(source, self._workers, self._master)
             shards = self._stack.enter_context(source.write_shards(final, ranks, broadcast))
-            add_statistics(self.request, shards, backend, self._start, self.inference)
+            add_statistics(self.request, shards, backend, self._start)
             if drop_needless_spreading(ranks, shards, backend).spreads_copies:
                 clustered = shards
                 shards = backend.spread(clustered, ranks)

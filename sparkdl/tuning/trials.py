@@ -249,7 +249,7 @@ class TrialFactory:
         # The columns are guessed again, and must get the kinds that the trials had.
         reading = request.spec.reading._replace(folds_units=self._prepare_spec(request).reading.folds_units)
         spec = request.spec.with_reading(reading)
-        request = replace(request, spec=spec, skipped_guesses=self.shard_cache.inference.skipped)
+        request = replace(request, spec=spec, skipped_guesses=self.shard_cache.request.skipped_guesses)
         refit_on_all_rows(replace(request, weights=self.start.weights and self.start.weights.path), plan, outcome)
 
     def _refit_members(self, members: Sequence[tuple[Values, TrainedModel]], outcome: Outcome) -> None:

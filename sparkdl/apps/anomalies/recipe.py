@@ -8,14 +8,14 @@ from typing import Any
 from sparkdl.api.importing.column_types import describe_columns
 from sparkdl.api.sources import expand_vector_features_in_spec
 from sparkdl.data.spec import DataSpec
+from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
 from sparkdl.fitting.recipes.from_task import TaskRecipe
 
 
 class DenoisingRecipe(TaskRecipe):
     """The recipe for a denoising autoencoder, which reconstructs the columns of a table."""
 
-    allows_ambiguous_columns = False
-    infers_kinds = True
+    guesses = DEFAULT_NETWORK - {"text", "statistics", "ambiguous"}
 
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         """Also split the only feature if it is a column of numeric arrays."""

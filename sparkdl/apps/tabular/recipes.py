@@ -18,6 +18,7 @@ from sparkdl.fitting.arguments.presets import SAVED_BAGS
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import BatchRule
+from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
 from sparkdl.fitting.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.fitting.recipes.inputs import INPUT_RECIPES, choose_input_recipe
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
@@ -34,9 +35,7 @@ class DefaultRecipe(Recipe):
     preset: TabularModelPreset
 
     operations = frozenset({"large batches", "ensembles", "distillation", "architecture search"})
-    detects_text = True
-    infers_kinds = True
-    reads_target_statistics = True
+    guesses = DEFAULT_NETWORK
 
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         return expand_vector_features_in_spec(data, spec)

@@ -15,6 +15,7 @@ from typing import Any, cast
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import USER, Decision, SettingSource
 from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
@@ -39,6 +40,7 @@ from sparkdl.fitting.arguments.settings import FitSettings, resolve_component, r
 from sparkdl.fitting.arguments.torch.lightning import CONFIGURED, follow_lightning
 from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.defaults.negatives import can_share_negatives
+from sparkdl.fitting.guesses.allowed import NEED_DROPOUT, Guesses
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.label_reading import add_detected_task, resolve_label
 from sparkdl.fitting.guesses.several_labels import resolve_several_labels
@@ -71,7 +73,9 @@ class FitRequest:
         inferred: The features, the task and the network, if they were inferred. Checkpoints store them.
         value_counts: Tables of (value, count) by column. Vocabularies are built from these instead of from the rows.
         statistics: Target statistics whose column groups a new model reuses instead of choosing its own.
-        skipped_guesses: The `Inference.skipped` of the search whose winner the fit trains again.
+        skipped_guesses: The guesses that a search leaves out, because some of its trials cannot use them or were
+            trained without them.
+        is_ranked: Whether a search ranks the model by a metric, which needs validation rows.
         decisions: The settings so far, with their sources.
     """
 
@@ -95,8 +99,27 @@ class FitRequest:
     inferred: InferredConfig | None = field(default=None, kw_only=True, repr=False)
     value_counts: Mapping[str, pa.Table] | None = field(default=None, kw_only=True, repr=False)
     statistics: TargetStatistics | None = field(default=None, kw_only=True, repr=False)
-    skipped_guesses: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
+    skipped_guesses: Guesses = field(default=frozenset(), kw_only=True, repr=False)
+    is_ranked: bool = field(default=False, kw_only=True)
     decisions: Sequence[Decision] = field(default=(), kw_only=True, repr=False)
+
+    @property
+    def guesses(self) -> Guesses:
+        """The guesses that the recipe, the strategy and the user's settings allow."""
+        if self.encoding is not None:
+            return frozenset()
+        allowed = self.recipe.guesses - self.skipped_guesses
+        if not is_omitted(self.spec.valid_fraction) or self.spec.valid_time is not None:
+            allowed -= {"holdout"}
+        return allowed - NEED_DROPOUT if get_traits(self.strategy).is_full_batch else allowed
+
+    @property
+    def monitors_metric(self) -> bool:
+        """Whether anything watches a metric, as early stopping does."""
+        monitors = [getattr(callback, "monitor", None) for callback in self.settings.callbacks]
+        monitors.append(self.checkpoints and self.checkpoints.keep_best)
+        monitors.append(getattr(self.settings.schedule, "monitored_metric", None))
+        return self.is_ranked or any(monitors)
 
     @property
     def possible_codes(self) -> tuple[str, ...]:

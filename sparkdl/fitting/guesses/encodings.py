@@ -39,7 +39,7 @@ from sparkdl.data.tabular.string_columns import (
 from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.data.text.detection import are_titles, detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
-from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses.allowed import Guesses
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors
@@ -91,7 +91,7 @@ def may_hold_serial_dates(field: pa.Field) -> bool:
     return bool(is_number(field.type) and is_named)
 
 
-def decide(spec: DataSpec, columns: Sequence[ColumnProfile], inference: Inference) -> Columns:
+def decide(spec: DataSpec, columns: Sequence[ColumnProfile], allowed: Guesses) -> Columns:
     """Decide the kinds of a new model's features where a column's type alone would mislead. No rows are read.
 
     For example, a float column of ids becomes categorical, and strings of amounts become numbers. `columns` is the
@@ -105,35 +105,35 @@ def decide(spec: DataSpec, columns: Sequence[ColumnProfile], inference: Inferenc
     guesses: dict[str, _Guess] = {}
     for column in columns:
         guess = _Guess()
-        if is_open and inference.infers_kinds and column.name not in (*spec.columns, *spec.text):
-            guess = _guess_from_format(column, spec, inference)
+        if is_open and "kinds" in allowed and column.name not in (*spec.columns, *spec.text):
+            guess = _guess_from_format(column, spec, allowed)
         if column.attributes is not None:
-            guess = _Guess(_guess_vectors(column, spec, is_open, inference.skipped))
+            guess = _Guess(_guess_vectors(column, spec, is_open, allowed))
         elif guess.kind is None and column.values is not None and is_text(column.type):
-            guess = _guess_other_strings(column, spec, inference, guess)
+            guess = _guess_other_strings(column, spec, allowed, guess)
         guesses[column.name] = guess
-    is_numeric = is_open and inference.infers_kinds and spec.numbers is None and _are_all_numbers(spec, fields)
+    is_numeric = is_open and "kinds" in allowed and spec.numbers is None and _are_all_numbers(spec, fields)
     is_numeric = is_numeric and not any(getattr(guess.kind, "period", "") for guess in guesses.values())
     categories = [field.name for field in fields if is_numeric and holds_integer_categories(field)]
     is_table = is_numeric and bool(categories or any(each.kind or each.is_ambiguous for each in guesses.values()))
     ambiguous = [name for name, guess in guesses.items() if guess.is_ambiguous or name in categories]
     return Columns(
         {name: guess.kind for name, guess in guesses.items() if guess.kind is not None},
-        tuple(ambiguous) if inference.marks_ambiguous else (),
+        tuple(ambiguous) if "ambiguous" in allowed else (),
         tuple(name for name, guess in guesses.items() if guess.is_lenient),
         is_table,
     )
 
 
-def _guess_from_format(column: ColumnProfile, spec: DataSpec, inference: Inference) -> _Guess:
+def _guess_from_format(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> _Guess:
     """Recognize periods, ids and dates as numbers, codes, and strings whose format all rows agree on."""
     field: pa.Field = column.field
-    if inference.reads_units and not spec.standardize and (period := get_period(field)):
+    if "units" in allowed and not spec.standardize and (period := get_period(field)):
         return _Guess(_describe_periods(period))
     kind: Kind | None = None
-    are_codes = column.may_hold_codes or (inference.embeds_integers and pa.types.is_integer(field.type))
+    are_codes = column.may_hold_codes or ("integer codes" in allowed and pa.types.is_integer(field.type))
     if holds_plain_strings(field, spec):
-        kind, has_codes = _guess_string_kind(column, spec, inference)
+        kind, has_codes = _guess_string_kind(column, spec, allowed)
         are_codes = are_codes or has_codes or holds_padded_integers(column.name, column.values, spec.missing)
     elif may_hold_serial_dates(field) and spec.reading.cleans_tables:
         kind = _guess_serial_dates(column.values)
@@ -141,7 +141,7 @@ def _guess_from_format(column: ColumnProfile, spec: DataSpec, inference: Inferen
         kind = Category()
     # The reader of a text file has already guessed which of its strings are times.
     is_lenient = kind is not None or column.file_format in TIME_FORMATS
-    return _Guess(kind, inference.marks_ambiguous and bool(kind or are_codes), is_lenient)
+    return _Guess(kind, "ambiguous" in allowed and bool(kind or are_codes), is_lenient)
 
 
 def _guess_serial_dates(values: pa.Array) -> Time | None:
@@ -152,22 +152,22 @@ def _guess_serial_dates(values: pa.Array) -> Time | None:
     return Time(DEFAULT_PARTS[0 if (days % 1).any() else 1], format=SERIAL)
 
 
-def _guess_string_kind(column: ColumnProfile, spec: DataSpec, inference: Inference) -> tuple[Kind | None, bool]:
+def _guess_string_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> tuple[Kind | None, bool]:
     """Return the kind of strings that hold numbers or times, if any, and whether they are numeric codes."""
     name, unit = column.name, column.unit
     findings = column.findings or Counter()
     numbers = spec.numbers
-    if inference.reads_units and column.has_decimal_commas and not (numbers and numbers.format):
+    if "units" in allowed and column.has_decimal_commas and not (numbers and numbers.format):
         numbers = replace(numbers or Number(), format="decimal-comma")
     kind = choose_kind(name, findings, numbers)
-    is_lenient = unit or (kind is None and inference.reads_units and has_ambiguous_commas(name, findings))
+    is_lenient = unit or (kind is None and "units" in allowed and has_ambiguous_commas(name, findings))
     if kind is None and is_lenient and has_ambiguous_commas(name, findings):
         kind = choose_kind(name, findings, replace(numbers or Number(), format="decimal-point"))
     if unit:
         kind = apply_unit(kind, unit, findings)
-    are_codes = inference.marks_ambiguous and unit == "" and holds_numeric_codes(name, findings, kind)
+    are_codes = "ambiguous" in allowed and unit == "" and holds_numeric_codes(name, findings, kind)
     if kind is None or are_codes:
-        reads_amounts = inference.reads_units and inference.marks_ambiguous and "amounts" not in inference.skipped
+        reads_amounts = {"units", "ambiguous", "amounts"} <= allowed
         return _guess_amounts(spec, name, column.values, findings, numbers) if reads_amounts else None, are_codes
     if isinstance(kind, Number):
         # The model must not spell out a rare word. As a category, a lenient column would accept any later value.
@@ -176,7 +176,7 @@ def _guess_string_kind(column: ColumnProfile, spec: DataSpec, inference: Inferen
         if is_lenient or len(kept) < len(kind.markers):
             kind = replace(kind, markers=(*kept, ANY_WORD), needs_unit=bool(SCALING_UNIT.search(kind.unit)))
         check_clocks(name, findings)
-        for warning in list_number_warnings(name, findings, numbers, inference.marks_ambiguous):
+        for warning in list_number_warnings(name, findings, numbers, "ambiguous" in allowed):
             inform(log, "%s", warning)
     return kind, False
 
@@ -192,21 +192,21 @@ def _guess_amounts(
     return None if look_like_dates(sample) else Category(amounts=number_format)
 
 
-def _guess_other_strings(column: ColumnProfile, spec: DataSpec, inference: Inference, so_far: _Guess) -> _Guess:
+def _guess_other_strings(column: ColumnProfile, spec: DataSpec, allowed: Guesses, so_far: _Guess) -> _Guess:
     """Recognize free text, dates or amounts in mixed formats, and titles, in this order. Otherwise return `so_far`."""
     values = column.values
-    detects = inference.detects_text and "text" not in inference.skipped
-    rereads = inference.reads_units and "amounts" not in inference.skipped
+    detects = "text" in allowed
+    rereads = {"units", "amounts"} <= allowed
     text = detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing) if detects else None
     if text and not (rereads and are_wordy_dates(values)):
         return so_far._replace(kind=text)
     if so_far.is_ambiguous or column.name in spec.ambiguous or not holds_plain_strings(column.field, spec):
         return so_far
-    adapts = inference.infers_kinds
-    reads_twice = adapts and inference.marks_ambiguous
+    adapts = "kinds" in allowed
+    reads_twice = adapts and "ambiguous" in allowed
     if rereads and (kind := reread_strings(column.name, values, spec.missing, adapts=adapts, reads_twice=reads_twice)):
         return _Guess(kind, isinstance(kind, Category), is_lenient=True)
-    may_be_title = detects and "titles" not in inference.skipped and not IDENTIFIER_NAME.search(column.name)
+    may_be_title = detects and "titles" in allowed and not IDENTIFIER_NAME.search(column.name)
     return so_far._replace(kind=Text()) if may_be_title and are_titles(values, spec.missing) else so_far
 
 
@@ -231,7 +231,7 @@ def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
     return {name: kind for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers}
 
 
-def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool, skipped: Sequence[str]) -> SparseVector | None:
+def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool, allowed: Guesses) -> SparseVector | None:
     """Return the kind of undeclared wide sparse vectors. Warn of vectors that need a setting."""
     name = column.name
     if declared := list_word_counts(spec).get(name):
@@ -244,11 +244,9 @@ def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool, skipped
                 list(numbers),
             )
         return None
-    kind = (
-        detect_text_or_sparse_vector(pa.chunked_array([column.values])) if is_open and "text" not in skipped else None
-    )
+    kind = detect_text_or_sparse_vector(pa.chunked_array([column.values])) if is_open else None
     if isinstance(kind, SparseVector):
-        return kind if "vector numbers" in skipped else replace(kind, numbers=_find_vector_numbers(column, kind.size))
+        return replace(kind, numbers=_find_vector_numbers(column, kind.size)) if "vector numbers" in allowed else kind
     if size := measure_word_vectors(cast(pa.Array, column.values)[:DENSITY_ROWS]):
         # A dense reading keeps the model exportable to ONNX.
         inform(

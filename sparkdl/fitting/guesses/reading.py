@@ -23,8 +23,8 @@ from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.data.tabular.string_columns import choose_unit, may_hold_numbers_or_times
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
-from sparkdl.fitting.defaults.columns import Inference
 from sparkdl.fitting.guesses import encodings
+from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK, Guesses
 from sparkdl.fitting.guesses.arrays import describe_lists
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.events import infer_event_fields
@@ -35,11 +35,11 @@ FEW_ROWS = 32
 SAMPLE_BYTES = 32 << 20
 
 
-def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> Columns:
-    """Decide the column kinds of a new model, as far as `inference` allows guesses."""
-    described = infer_event_fields(spec, source, None if "event fields" in inference.skipped else guess_columns)
+def infer_columns(spec: DataSpec, source: Source, allowed: Guesses, possible_codes: Collection[str]) -> Columns:
+    """Decide the column kinds of a new model, with the `allowed` guesses."""
+    described = infer_event_fields(spec, source, guess_columns if "event fields" in allowed else None)
     events = {name: kind for name, kind in described.columns.items() if kind is not spec.columns.get(name)}
-    columns = encodings.decide(described, describe(source, described, inference, possible_codes), inference)
+    columns = encodings.decide(described, describe(source, described, allowed, possible_codes), allowed)
     return replace(columns, kinds={**events, **columns.kinds})
 
 
@@ -55,8 +55,7 @@ def guess_columns(rows: pa.Table, spec: DataSpec) -> DataSpec:
     own = DataSpec(tuple(names), columns=declared, numbers=Number(), missing=spec.missing, ambiguous=ambiguous)
     own = replace(own, min_category_count=spec.min_category_count)
     codes = [name for name in names if profile_column(name, rows[name], rows).may_hold_codes]
-    inference = Inference(detects_text=True, infers_kinds=True, marks_ambiguous=True, reads_units=True)
-    own = infer_columns(own, open_source(rows), inference, codes).complete(own)
+    own = infer_columns(own, open_source(rows), DEFAULT_NETWORK, codes).complete(own)
     own = declare_integer_categories(own, rows.schema)
     kinds = {
         name: own.columns.get(name) or infer_column_kind(name, get_logical_type(rows[name].type)) for name in names
@@ -64,7 +63,7 @@ def guess_columns(rows: pa.Table, spec: DataSpec) -> DataSpec:
     return replace(own, columns=kinds)
 
 
-def describe(source: Source, spec: DataSpec, inference: Inference, codes: Collection[str]) -> list[ColumnProfile]:
+def describe(source: Source, spec: DataSpec, allowed: Guesses, codes: Collection[str]) -> list[ColumnProfile]:
     """Collect the evidence for the kinds of the features: a sample, and the formats of strings in all rows.
 
     `codes` names the numeric columns that look like codes.
@@ -72,16 +71,16 @@ def describe(source: Source, spec: DataSpec, inference: Inference, codes: Collec
     fields = source.get_fields(spec.features)
     undeclared = [field for field in fields if field.name not in spec.columns]
     open_fields = undeclared if encodings.takes_guesses(spec, fields) else []
-    names = [field.name for field in open_fields if _needs_sample(field, spec, inference)]
+    names = [field.name for field in open_fields if _needs_sample(field, spec, allowed)]
     values = source.sample_values(names)
-    values = values if "late values" in inference.skipped else complete_samples(source, values, spec.missing)
-    strings = [f.name for f in open_fields if inference.infers_kinds and encodings.holds_plain_strings(f, spec)]
+    values = complete_samples(source, values, spec.missing) if "late values" in allowed else values
+    strings = [f.name for f in open_fields if "kinds" in allowed and encodings.holds_plain_strings(f, spec)]
     units = {name: "" for name in strings if may_hold_numbers_or_times(name, values[name], spec.missing)}
-    others = [name for name in strings if inference.reads_units and name not in units]
+    others = [name for name in strings if "units" in allowed and name not in units]
     units |= {n: unit for n in others if (unit := choose_unit(n, values[n], spec.missing, spec.reading.folds_units))}
     findings = examine_columns(source, units, spec) if units else {}
-    vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if inference.detects_text else []
-    if inference.detects_text and not spec.shape:
+    vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if "text" in allowed else []
+    if "text" in allowed and not spec.shape:
         vectors += list_vectors(source, [field.name for field in undeclared], MAX_ENTRIES + 1)
     values |= {name: _sample_vectors(source, name, is_declared=name in spec.columns) for name in vectors}
     formats = source.get_file_formats()
@@ -103,12 +102,12 @@ def describe(source: Source, spec: DataSpec, inference: Inference, codes: Collec
     ]
 
 
-def _needs_sample(field: pa.Field, spec: DataSpec, inference: Inference) -> bool:
-    if encodings.holds_plain_strings(field, spec) and (inference.infers_kinds or inference.reads_units):
+def _needs_sample(field: pa.Field, spec: DataSpec, allowed: Guesses) -> bool:
+    if encodings.holds_plain_strings(field, spec) and ("kinds" in allowed or "units" in allowed):
         return True
     if is_text(get_logical_type(field.type)):
-        return inference.detects_text
-    return inference.infers_kinds and (encodings.may_hold_float_ids(field) or encodings.may_hold_serial_dates(field))
+        return "text" in allowed
+    return "kinds" in allowed and (encodings.may_hold_float_ids(field) or encodings.may_hold_serial_dates(field))
 
 
 def _sample_vectors(source: Source, name: str, *, is_declared: bool) -> pa.Array:

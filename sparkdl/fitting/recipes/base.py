@@ -20,6 +20,7 @@ from sparkdl.fitting.defaults import components
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_rule
+from sparkdl.fitting.guesses.allowed import ANY_NETWORK, Guesses
 from sparkdl.fitting.run.finishing import Finisher
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -92,24 +93,9 @@ class Recipe(ABC):
             )
 
     @property
-    def detects_text(self) -> bool:
-        """Whether a new model finds its text and sparse vector columns."""
-        return False
-
-    @property
-    def infers_kinds(self) -> bool:
-        """Whether the network adapts to columns of any kind, so that a new model may choose the kinds."""
-        return False
-
-    @property
-    def allows_ambiguous_columns(self) -> bool:
-        """Whether the network can read a column in two ways."""
-        return True
-
-    @property
-    def reads_target_statistics(self) -> bool:
-        """Whether a new model gets target statistics by default."""
-        return False
+    def guesses(self) -> Guesses:
+        """The guesses whose results the network can read."""
+        return ANY_NETWORK
 
     @property
     def chooses_network(self) -> bool:

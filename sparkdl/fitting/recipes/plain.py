@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -19,6 +19,7 @@ from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.fitting.defaults import networks, scaling
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
+from sparkdl.fitting.guesses.allowed import ANY_NETWORK, Guess, Guesses
 from sparkdl.fitting.guesses.reading import describe_arrays
 from sparkdl.fitting.plan.networks import build_network
 from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
@@ -28,7 +29,7 @@ from sparkdl.fitting.run.finishing import FinishedLoop, Finisher, assess
 from sparkdl.fitting.run.shrinkage import shrink_and_assess
 from sparkdl.fitting.shards import arrays
 from sparkdl.nn import Reshape, Sequential
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.families import CLICK_NETWORKS, PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.tasks.registry import get_task
 from sparkdl.train.config import Training
 from sparkdl.train.interrupt import INTERRUPTED
@@ -49,12 +50,13 @@ class PlainRecipe(Recipe):
     chooses_epochs = False
 
     @property
-    def detects_text(self) -> bool:
-        return self.name == "mlp"
-
-    @property
-    def infers_kinds(self) -> bool:
-        return self.name in TABLE_NETWORKS
+    def guesses(self) -> Guesses:
+        readers: dict[Guess, Sequence[str]] = {
+            "text": ["mlp"],
+            "kinds": TABLE_NETWORKS,
+            "integer codes": CLICK_NETWORKS,
+        }
+        return ANY_NETWORK | {guess for guess, names in readers.items() if self.name in names}
 
     @property
     def chooses_network(self) -> bool:

@@ -56,7 +56,6 @@ from sparkdl.data.text.encoders import (
 )
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
-from sparkdl.fitting.defaults.columns import Inference, limit_inference
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.resuming import describe_given
 from sparkdl.fitting.guesses.columns import Columns
@@ -70,7 +69,6 @@ from sparkdl.fitting.recipes.selection import flatten_network
 from sparkdl.fitting.shards.later_rows import mark_later_rows
 from sparkdl.fitting.shards.target_statistics import add_target_statistics
 from sparkdl.nn import Loss
-from sparkdl.nn.zoo.families import CLICK_NETWORKS
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
@@ -135,8 +133,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             start = replace(start, inferred=request.inferred.to_json() if request.inferred else None)
             decisions = explain_preparation(request, prepared)
             prepared = inherit_reading(prepared, request, start)
-            inference = choose_inference(request)
-            source, spec, _ = open_examples(request, prepared, start, inference, stack, decisions)
+            source, spec, _ = open_examples(request, prepared, start, stack, decisions)
             if _may_hold_out(request, spec, start):
                 spec = networks.fill_validation(spec, source.count_rows)
                 decisions.append(Decision(networks.SOURCE, {"data": spec}))
@@ -149,19 +146,17 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             with ExitStack() as written:
                 with _count_embedded_rows(source, spec):
                     shards = written.enter_context(source.write_shards(spec, placement, broadcast))
-                add_statistics(request, shards, backend, start, inference)
+                add_statistics(request, shards, backend, start)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
 
 
-def add_statistics(
-    request: FitRequest, shards: Shards, backend: Backend, start: StartingPoint, inference: Inference
-) -> None:
+def add_statistics(request: FitRequest, shards: Shards, backend: Backend, start: StartingPoint) -> None:
     """Add to `shards.info` the statistics that are computed from the written shards, in place."""
     if start.known is not None:
         shards.info = shards.info.inherit_decisions(start.known)  # type: ignore[misc]
-    add_target_statistics(shards, backend, start, inference.adds_statistics, request.statistics)
-    mark_later_rows(shards, backend, start, inference.adds_statistics)
+    add_target_statistics(shards, backend, start, "statistics" in request.guesses, request.statistics)
+    mark_later_rows(shards, backend, start, "statistics" in request.guesses)
     # A sample has already shown how to scale a flat array. Images are also measured for their augmentations.
     is_scaled = request.inferred and "mean" in request.inferred.options and not request.spec.shape
     if request.encoding is None and not is_scaled:
@@ -238,30 +233,6 @@ def explain_preparation(request: FitRequest, prepared: DataSpec) -> list[Decisio
     ]
 
 
-def choose_inference(request: FitRequest) -> Inference:
-    """Choose what a fit infers from the data."""
-    if request.encoding is not None:
-        return Inference()
-    recipe = request.recipe
-    settings = request.settings
-    monitors = [getattr(callback, "monitor", None) for callback in settings.callbacks]
-    monitors.append(request.checkpoints and request.checkpoints.keep_best)
-    monitors.append(getattr(settings.schedule, "monitored_metric", None))
-    allows_dropout = not get_traits(request.strategy).is_full_batch  # hashed n-grams and statistics need dropout
-    supported = Inference(
-        detects_text=recipe.detects_text and allows_dropout,
-        infers_kinds=recipe.infers_kinds,
-        marks_ambiguous=recipe.allows_ambiguous_columns,
-        chooses_holdout=True,
-        has_monitored_metric=any(monitors),
-        adds_statistics=recipe.reads_target_statistics and allows_dropout,
-        reads_units=True,
-        embeds_integers=getattr(recipe, "name", None) in CLICK_NETWORKS,
-        skipped=request.skipped_guesses,
-    )
-    return limit_inference(supported, request.spec)
-
-
 def _place_frozen_encoders(request: FitRequest, spec: DataSpec) -> tuple[Device, ScoringOptions] | None:
     """Return the device that embeds the frozen columns while the shards are written, or None for CPUs."""
     training = request.settings.training
@@ -280,7 +251,6 @@ def open_examples(
     request: FitRequest,
     spec: DataSpec,
     start: StartingPoint,
-    inference: Inference,
     stack: ExitStack,
     decisions: list[Decision],
     columns: Columns | None = None,
@@ -298,10 +268,10 @@ def open_examples(
     spec = get_label_kind(spec).add_names(spec, source.fitted["labels"], source.read_schema)
     spec = infer_label_unit(spec, source)
     if start.is_from_scratch:
-        columns = columns or infer_columns(spec, source, inference, request.possible_codes)
+        columns = columns or infer_columns(spec, source, request.guesses, request.possible_codes)
         spec = columns.complete(spec)
     decisions.append(Decision(INFERRED, {"data": spec}))
-    return source, _choose_split(spec, source, start, inference, decisions), columns
+    return source, _choose_split(request, spec, source, start, decisions), columns
 
 
 def _open_task_examples(
@@ -339,12 +309,12 @@ def _open_task_examples(
 
 
 def _choose_split(
-    spec: DataSpec, source: Source, start: StartingPoint, inference: Inference, decisions: list[Decision]
+    request: FitRequest, spec: DataSpec, source: Source, start: StartingPoint, decisions: list[Decision]
 ) -> DataSpec:
     """Return the spec with its final validation share, or with the time after which rows validate."""
     recipe = choose_input_recipe(spec)
-    if inference.chooses_holdout and spec.valid_fraction:
-        spec = replace(spec, valid_fraction=recipe.choose_valid_fraction(spec, inference.has_monitored_metric))
+    if "holdout" in request.guesses and spec.valid_fraction:
+        spec = replace(spec, valid_fraction=recipe.choose_valid_fraction(spec, request.monitors_metric))
         decisions.append(Decision(recipe.name_rule(spec), {"data": spec}))
         spec = holdout.cap_validation(spec, source.count_rows)
         decisions.append(Decision(holdout.SOURCE, {"data": spec}))

@@ -69,10 +69,13 @@ def test_a_search_of_the_first_releases_keeps_a_class_that_looks_missing(tmp_pat
         ({"data.defaults_version": 7}, ["amounts", "vector numbers"]),
         ({"data.defaults_version": 8}, []),
         ({"run": {}, "data.reading": {"splits_amounts": False}}, ["amounts"]),
+        ({"run": {}, "data.reads_units": False, "tune.follows_fit": False}, ["units", "holdout"]),
     ],
 )
 def test_a_journal_skips_the_guesses_that_its_release_lacked(journal, earlier):
-    settings = upgrade("journal", journal)
+    switches = ("data.infers_kinds", "data.marks_ambiguous", "data.reads_units", "data.adds_statistics")
+    settings = upgrade("journal", dict.fromkeys((*switches, "tune.follows_fit"), True) | journal)
+    assert settings.keys().isdisjoint(switches)
     assert settings["data.skipped_guesses"] == [*earlier, "event fields", "late values", "titles"]
     assert not settings["data.reading"]["recognizes_copies"]
     assert upgrade("journal", settings) == settings
