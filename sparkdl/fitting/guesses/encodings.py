@@ -8,18 +8,18 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._base.logs import inform, question
+from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
-from sparkdl.data import Category, Number, SparseVector, Text, Time
+from sparkdl.data import Category, Number, Text, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.periods import find_period_starts, get_period
-from sparkdl.data.io.values import SERIAL, TIME_FORMATS
+from sparkdl.data.io.values import ANY_ENDING, SERIAL, TIME_FORMATS
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
@@ -31,18 +31,22 @@ from sparkdl.data.tabular.string_columns import (
     check_clocks,
     choose_amounts,
     choose_kind,
+    choose_unit,
     has_ambiguous_commas,
     holds_numeric_codes,
     holds_padded_integers,
     list_number_warnings,
+    may_hold_numbers_or_times,
 )
 from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.data.text.detection import are_titles, detect_text_or_sparse_vector
-from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.fitting.guesses.allowed import Guesses
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
-from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors
+from sparkdl.fitting.guesses.vectors import guess_vectors
+
+if TYPE_CHECKING:
+    from sparkdl.fitting.guesses.profile import ColumnProfile
 
 log = logging.getLogger(__name__)
 
@@ -52,11 +56,19 @@ INFERRED = SettingSource("inferred from the rows", __name__)
 
 
 class _Guess(NamedTuple):
-    """A column's kind, or None for that of its type, and whether it belongs in `ambiguous` and in `lenient`."""
+    """The reading of one column.
+
+    Attributes:
+        kind: Its kind, or None for the kind of its type.
+        is_ambiguous: Whether it belongs in `DataSpec.ambiguous`.
+        is_lenient: Whether it belongs in `DataSpec.lenient`.
+        warnings: What the user should know about this reading.
+    """
 
     kind: Kind | None = None
     is_ambiguous: bool = False
     is_lenient: bool = False
+    warnings: Sequence[str] = ()
 
 
 def declares_array(spec: DataSpec) -> bool:
@@ -101,18 +113,11 @@ def decide(spec: DataSpec, columns: Sequence[ColumnProfile], allowed: Guesses) -
         DataError: If a column has two plausible readings, or one that the network needs declared.
     """
     fields: list[pa.Field] = [column.field for column in columns]
-    is_open = takes_guesses(spec, fields)
-    guesses: dict[str, _Guess] = {}
-    for column in columns:
-        guess = _Guess()
-        if is_open and "kinds" in allowed and column.name not in (*spec.columns, *spec.text):
-            guess = _guess_from_format(column, spec, allowed)
-        if column.attributes is not None:
-            guess = _Guess(_guess_vectors(column, spec, is_open, allowed))
-        elif guess.kind is None and column.values is not None and is_text(column.type):
-            guess = _guess_other_strings(column, spec, allowed, guess)
-        guesses[column.name] = guess
-    is_numeric = is_open and "kinds" in allowed and spec.numbers is None and _are_all_numbers(spec, fields)
+    allowed = allowed if takes_guesses(spec, fields) else frozenset()
+    guesses = {column.name: guess_kind(column, spec, allowed) for column in columns}
+    for warning in (warning for guess in guesses.values() for warning in guess.warnings):
+        inform(log, "%s", warning)
+    is_numeric = "kinds" in allowed and spec.numbers is None and _are_all_numbers(spec, fields)
     is_numeric = is_numeric and not any(getattr(guess.kind, "period", "") for guess in guesses.values())
     categories = [field.name for field in fields if is_numeric and holds_integer_categories(field)]
     is_table = is_numeric and bool(categories or any(each.kind or each.is_ambiguous for each in guesses.values()))
@@ -125,15 +130,41 @@ def decide(spec: DataSpec, columns: Sequence[ColumnProfile], allowed: Guesses) -
     )
 
 
+def guess_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> _Guess:
+    """Guess how to read one column. Every rule for the kind of a scalar or a vector starts here.
+
+    Raises:
+        DataError: If the column has two plausible readings, or one that the network needs declared.
+    """
+    if column.attributes is not None:
+        return _Guess(guess_vectors(column.name, column.values, column.attributes, spec, allowed))
+    guess = _Guess()
+    if "kinds" in allowed and column.name not in (*spec.columns, *spec.text):
+        guess = _guess_from_format(column, spec, allowed)
+    if guess.kind is None and column.values is not None and is_text(column.type):
+        return _guess_other_strings(column, spec, allowed, guess)
+    return guess
+
+
+def choose_examined_unit(field: pa.Field, sample: pa.Array, spec: DataSpec, allowed: Guesses) -> str | None:
+    """Return the unit, or "", with which to parse strings that may be numbers or times. Other columns give None."""
+    if "kinds" not in allowed or not holds_plain_strings(field, spec):
+        return None
+    if may_hold_numbers_or_times(field.name, sample, spec.missing):
+        return ""
+    return ("units" in allowed and choose_unit(field.name, sample, spec.missing, spec.reading.folds_units)) or None
+
+
 def _guess_from_format(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> _Guess:
     """Recognize periods, ids and dates as numbers, codes, and strings whose format all rows agree on."""
     field: pa.Field = column.field
     if "units" in allowed and not spec.standardize and (period := get_period(field)):
         return _Guess(_describe_periods(period))
     kind: Kind | None = None
+    warnings: Sequence[str] = ()
     are_codes = column.may_hold_codes or ("integer codes" in allowed and pa.types.is_integer(field.type))
     if holds_plain_strings(field, spec):
-        kind, has_codes = _guess_string_kind(column, spec, allowed)
+        kind, has_codes, _, warnings = _guess_string_kind(column, spec, allowed)
         are_codes = are_codes or has_codes or holds_padded_integers(column.name, column.values, spec.missing)
     elif may_hold_serial_dates(field) and spec.reading.cleans_tables:
         kind = _guess_serial_dates(column.values)
@@ -141,7 +172,7 @@ def _guess_from_format(column: ColumnProfile, spec: DataSpec, allowed: Guesses) 
         kind = Category()
     # The reader of a text file has already guessed which of its strings are times.
     is_lenient = kind is not None or column.file_format in TIME_FORMATS
-    return _Guess(kind, "ambiguous" in allowed and bool(kind or are_codes), is_lenient)
+    return _Guess(kind, "ambiguous" in allowed and bool(kind or are_codes), is_lenient, warnings)
 
 
 def _guess_serial_dates(values: pa.Array) -> Time | None:
@@ -152,8 +183,8 @@ def _guess_serial_dates(values: pa.Array) -> Time | None:
     return Time(DEFAULT_PARTS[0 if (days % 1).any() else 1], format=SERIAL)
 
 
-def _guess_string_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> tuple[Kind | None, bool]:
-    """Return the kind of strings that hold numbers or times, if any, and whether they are numeric codes."""
+def _guess_string_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> _Guess:
+    """Guess the kind of strings that hold numbers or times. Numeric codes are ambiguous."""
     name, unit = column.name, column.unit
     findings = column.findings or Counter()
     numbers = spec.numbers
@@ -168,7 +199,9 @@ def _guess_string_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) 
     are_codes = "ambiguous" in allowed and unit == "" and holds_numeric_codes(name, findings, kind)
     if kind is None or are_codes:
         reads_amounts = {"units", "ambiguous", "amounts"} <= allowed
-        return _guess_amounts(spec, name, column.values, findings, numbers) if reads_amounts else None, are_codes
+        return _Guess(
+            _guess_amounts(spec, name, column.values, findings, numbers) if reads_amounts else None, are_codes
+        )
     if isinstance(kind, Number):
         # The model must not spell out a rare word. As a category, a lenient column would accept any later value.
         given = numbers.markers if numbers else ()
@@ -176,9 +209,8 @@ def _guess_string_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) 
         if is_lenient or len(kept) < len(kind.markers):
             kind = replace(kind, markers=(*kept, ANY_WORD), needs_unit=bool(SCALING_UNIT.search(kind.unit)))
         check_clocks(name, findings)
-        for warning in list_number_warnings(name, findings, numbers, "ambiguous" in allowed):
-            inform(log, "%s", warning)
-    return kind, False
+        return _Guess(kind, warnings=[*list_number_warnings(name, findings, numbers, "ambiguous" in allowed)])
+    return _Guess(kind)
 
 
 def _guess_amounts(
@@ -205,7 +237,9 @@ def _guess_other_strings(column: ColumnProfile, spec: DataSpec, allowed: Guesses
     adapts = "kinds" in allowed
     reads_twice = adapts and "ambiguous" in allowed
     if rereads and (kind := reread_strings(column.name, values, spec.missing, adapts=adapts, reads_twice=reads_twice)):
-        return _Guess(kind, isinstance(kind, Category), is_lenient=True)
+        cut = f"column {column.name!r} is read as times. Any text after them, such as a zone name, is ignored"
+        is_cut = isinstance(kind, Time) and kind.format.endswith(ANY_ENDING)
+        return _Guess(kind, isinstance(kind, Category), is_lenient=True, warnings=[cut] * is_cut)
     may_be_title = detects and "titles" in allowed and not IDENTIFIER_NAME.search(column.name)
     return so_far._replace(kind=Text()) if may_be_title and are_titles(values, spec.missing) else so_far
 
@@ -223,43 +257,3 @@ def _holds_whole_numbers(sample: pa.Array) -> bool:
     x = sample.cast(pa.float64())
     x = x.filter(pc.invert(pc.is_nan(x)))
     return bool(pc.all(pc.and_(pc.equal(pc.floor(x), x), pc.less_equal(pc.abs(x), float(MAX_EXACT_INTEGER)))).as_py())
-
-
-def list_word_counts(spec: DataSpec) -> dict[str, SparseVector]:
-    """Return the declared sparse vector columns whose entries are all log-scaled, like word counts."""
-    kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, SparseVector)}
-    return {name: kind for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers}
-
-
-def _guess_vectors(column: ColumnProfile, spec: DataSpec, is_open: bool, allowed: Guesses) -> SparseVector | None:
-    """Return the kind of undeclared wide sparse vectors. Warn of vectors that need a setting."""
-    name = column.name
-    if declared := list_word_counts(spec).get(name):
-        if numbers := _find_vector_numbers(column, declared.size):
-            question(
-                log,
-                "sparse vector %r seems to hold numbers, which are read like counts of words. Add numbers=%s to its "
-                "kind in data.columns",
-                name,
-                list(numbers),
-            )
-        return None
-    kind = detect_text_or_sparse_vector(pa.chunked_array([column.values])) if is_open else None
-    if isinstance(kind, SparseVector):
-        return replace(kind, numbers=_find_vector_numbers(column, kind.size)) if "vector numbers" in allowed else kind
-    if size := measure_word_vectors(cast(pa.Array, column.values)[:DENSITY_ROWS]):
-        # A dense reading keeps the model exportable to ONNX.
-        inform(
-            log,
-            "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
-            "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
-            name,
-            {name: {"kind": "sparse_vector", "size": size, "numbers": [*_find_vector_numbers(column, size)]}},
-            size,
-        )
-    return None
-
-
-def _find_vector_numbers(column: ColumnProfile, size: int) -> tuple[int, ...]:
-    numbers = find_numbers(column.values, column.attributes or {})
-    return tuple(index for index in numbers if 0 <= index < size)  # another size is reported when the rows are read

@@ -247,7 +247,7 @@ def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> d
 
 def _names_rows(column: ColumnProfile) -> bool:
     """Return whether a column identifies rows: it holds unique strings, or unique values and is named like an id."""
-    holds_names = is_text(column.type) and column.kind != "number"
+    holds_names = is_text(column.type) and (column.kind != "number" or column.counts_rows)
     return column.is_row_id or (column.is_distinct and holds_names)
 
 
@@ -362,7 +362,7 @@ def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: Dat
             f"{source} has no usable feature besides the label {data.spec.label_name!r}. Features must be numbers, "
             "strings, timestamps, lists, images or recordings."
         )
-    names = [c.name for c in used if c.holds == "file names" and c.is_distinct and c.kind == "category"]
+    names = [c.name for c in used if c.holds == "file names" and c.is_distinct and c.kind != "text"]
     if names and not given.has_columns and all(column.is_row_id or column.name in names for column in used):
         raise DataError(
             f"A model cannot learn from the names of files; column {names[0]!r} holds such names, and no images or "

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-import logging
-from collections import Counter
 from collections.abc import Sequence
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.data import Category, Number, Time
 from sparkdl.data.io.normalize import trim_and_mask_missing
@@ -21,11 +18,9 @@ from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.base import Kind, TableColumn
 from sparkdl.data.tabular.kinds.times import DAY, NO_TIME
-from sparkdl.data.tabular.string_columns import CODE, MAX_CODES, choose_amounts, choose_unit
+from sparkdl.data.tabular.string_columns import CODE, MAX_CODES, choose_unit
 from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.errors import DataError
-
-log = logging.getLogger(__name__)
 
 MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*\.?"
 ORDINAL = r"\d\d?(st|nd|rd|th|\.)?"
@@ -56,13 +51,6 @@ def are_wordy_dates(sample: pa.Array) -> bool:
     """Return whether most of the strings have nothing after a date but a time of day and its zone."""
     ending = r"[\d:., +-]*(at [\d:. ]*)?(?i:[ap]\.?m\.?)? ?([A-Z]{1,5}|\(?(\w+ )+Time\)?)?[\d:+-]*$"
     return _measure_share(trim_and_mask_missing(sample, ()).drop_null(), DATE + ending) >= MIN_SHARE
-
-
-def may_be_misread(name: str, sample: pa.Array) -> bool:
-    """Return whether sampled strings look like dates or amounts."""
-    texts = trim_and_mask_missing(sample, ()).drop_null()
-    has_amounts = _find_number_format(texts) or choose_amounts(name, texts, (), Counter(), DECIMAL_POINT)
-    return bool(has_amounts) or look_like_dates(texts)
 
 
 def reread_strings(
@@ -110,8 +98,6 @@ def _reread_dates(name: str, texts: pa.Array, adapts: bool) -> Kind | None:
     if monthly and all((readings[each] == readings[monthly[0]]).all() for each in monthly):
         best, rivals = monthly[0], []
     if adapts and not rivals:
-        if ending:
-            inform(log, "column %r is read as times. Any text after them, such as a zone name, is ignored", name)
         has_clock = (readings[best][~is_bad[best]] % DAY).any()
         return (Time() if has_clock else Time(("weekday", "yearday"))).with_format(best)
     options = [{"kind": "time", "format": each} for each in (best, *rivals)]

@@ -13,11 +13,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Shape
+from sparkdl.data import Category, DataSpec
 from sparkdl.data.conventions.chats import parse_chat
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
+from sparkdl.data.ml_attributes import get_attributes_by_type
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
@@ -25,29 +26,25 @@ from sparkdl.data.tabular.kinds.events import holds_events
 from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.string_columns import (
-    LEVELS,
     MAX_CODES,
     MIN_CODE_DIGITS,
-    PERIOD,
     Findings,
-    choose_kind,
-    choose_unit,
     examine_strings,
-    is_formatted,
 )
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
-from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text.words import count_words
 from sparkdl.errors import DataError
+from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
+from sparkdl.fitting.guesses.encodings import choose_examined_unit, guess_kind
 from sparkdl.fitting.guesses.files import FileContent, find_file_content, holds_audio
 from sparkdl.fitting.guesses.lists import MAX_VALUES, ListProfile, profile_lists
+from sparkdl.fitting.guesses.misread import look_like_dates
+from sparkdl.fitting.guesses.vectors import describe_word_vectors
 
 Content = FileContent | Literal["values", "file metadata", "vector", "array", "recording", "tokens", "other"]
 
 MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
-DENSITY_ROWS = 10
 LONGEST_TEXTS = 10
-MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
 MAX_KEY_COLUMNS = 3
 MIN_COLLISIONS = 5  # that chance would cause among columns that are no key
 FILE_METADATA = ("path", "modificationTime", "length")  # the columns of Spark's binaryFile source beside `content`
@@ -55,6 +52,7 @@ KEY_NAME = re.compile(r"(?i:(.*[_ .])?(id|uuid|key|index)|_c0|Unnamed: 0|__index
 # What a row index is called once it has been saved, or read back and saved again.
 FIRST_UNNAMED = r"Unnamed(: |\.\.|_+)0(\.\d+)*|row\.?names"
 INDEX_NAME = r"index|level_0|Unnamed: \d+|\.\.\.\d+"
+UNDECLARED = DataSpec(("",))  # which sets nothing about any column
 DEFAULT_NAME = r"X1?(\.\d+)?|V1|Column1|Index"
 
 
@@ -76,7 +74,7 @@ class ColumnProfile:
             which some pixels nearly always show the background.
         is_distinct: Whether the column holds integers, strings or times without duplicates.
         is_key: Whether the column identifies rows or groups, alone or with other columns.
-        counts_rows: Whether the column holds unique integers that are ascending, or as dense as row numbers.
+        counts_rows: Whether unique integers, or their strings, are ascending or as dense as row numbers.
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
         spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.
@@ -159,6 +157,7 @@ def profile_column(
     is_discrete = _is_discrete(dtype) and kind != "text"
     distinct_values = len(values.unique()) if _is_discrete(dtype) else 0
     is_distinct = _is_discrete(dtype) and distinct_values == len(values)
+    may_count = pa.types.is_integer(dtype) or (is_text(dtype) and kind == "number")
     content = find_file_content(name, values, path)
     return ColumnProfile(
         name,
@@ -170,9 +169,9 @@ def profile_column(
         is_distinct=is_distinct,
         is_audio=holds_audio(values, content, path),
         is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
-        counts_rows=is_distinct and pa.types.is_integer(dtype) and _resemble_row_numbers(values),
+        counts_rows=is_distinct and may_count and _resemble_row_numbers(values),
         is_saved_index=_is_saved_index(name, sample),
-        may_hold_codes=_may_hold_codes(name, sample),
+        may_hold_codes=may_hold_codes(name, sample),
         spells_chats=is_text(dtype) and any(map(parse_chat, values.drop_null()[:1].to_pylist())),
     )
 
@@ -189,6 +188,8 @@ def _count_most_words(texts: pa.Array) -> int:
 
 
 def _resemble_row_numbers(integers: pa.Array) -> bool:
+    if is_text(integers.type) and pc.match_substring_regex(integers, r"^-?[0-9]+$").false_count:
+        return False
     x = integers.drop_null().cast(pa.float64(), safe=False).to_numpy()
     return bool((np.diff(x) >= 0).all() or np.ptp(x) < 2 * len(x))
 
@@ -217,13 +218,10 @@ def _profile_vectors(name: str, vectors: pa.Array, rows: Any) -> ColumnProfile:
     kind = "sparse_vector" if detect_text_or_sparse_vector(pa.chunked_array([vectors])) else None
     column = ColumnProfile(name, vectors.type, "vector", kind, _measure_first_value(vectors))
     vectors = vectors.drop_null()
-    size = measure_word_vectors(vectors[:DENSITY_ROWS])
     if kind:
         return column
-    if not size:
-        return replace(column, pixel_scale=_measure_pixels(vectors))
-    numbers = find_numbers(vectors, get_attributes_by_type(rows, name))
-    return replace(column, words={"size": size, "numbers": [index for index in numbers if 0 <= index < size]})
+    words = describe_word_vectors(vectors, get_attributes_by_type(rows, name))
+    return replace(column, words=words, pixel_scale=None if words else _measure_pixels(vectors))
 
 
 def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
@@ -238,31 +236,28 @@ def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
     return (float(np.median(x)), float(x.std())) if has_rare_pixels(x) else None
 
 
-def measure_word_vectors(vectors: pa.Array) -> int:
-    """Return the vector size if the vectors are long and sparse, like hashed word counts, or else 0."""
-    lengths, _, _, stored = unpack_vectors(vectors)
-    size = int(lengths.max(initial=0))
-    return size if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum() else 0
-
-
-def _find_kind(name: str, values: pa.ChunkedArray) -> str | None:
-    """Return the tabular column kind of scalars, such as "category", or None if the column cannot be a feature."""
-    if holds_events(values.type, values):
+def _find_kind(name: str, sample: pa.ChunkedArray) -> str | None:
+    """Name the kind, such as "category", that the default model gives a sample. Return None if it is no feature."""
+    if holds_events(sample.type, sample):
         return "events"
-    kind = detect_text_or_sparse_vector(values)
-    if kind is None and is_text(values.type):
-        strings = values.combine_chunks()
-        if is_formatted(name, strings, ()):
-            kind = choose_kind(name, examine_strings(strings, ()), None)
-        if kind is None and (unit := choose_unit(name, strings, ())) not in ("", LEVELS):
-            return "time" if unit == PERIOD else "number"
+    field, dtype = pa.field(name, sample.type), get_logical_type(sample.type)
+    values = decode_arrow_encodings(sample.combine_chunks())
+    unit = choose_examined_unit(field, values, UNDECLARED, DEFAULT_NETWORK)
+    findings = None if unit is None else examine_strings(values, UNDECLARED.missing, unit=unit)
+    column = ColumnProfile(name, dtype, field=field, values=values, unit=unit, findings=findings)
     try:
-        return str(kind_to_json(kind or infer_column_kind(name, get_logical_type(values.type)))["kind"])
+        kind = guess_kind(column, UNDECLARED, DEFAULT_NETWORK).kind
+    except DataError:  # all rows, or the user's settings, may still decide between the readings
+        return "time" if look_like_dates(values) else "number"
+    if isinstance(kind, Category) and kind.amounts:
+        return "number"
+    try:
+        return str(kind_to_json(kind or infer_column_kind(name, dtype))["kind"])
     except DataError:
         return None
 
 
-def _may_hold_codes(name: str, values: pa.ChunkedArray) -> bool:
+def may_hold_codes(name: str, values: pa.ChunkedArray) -> bool:
     """Return whether a numeric column looks like codes: many distinct long integers with similar digit counts."""
     if not (pa.types.is_integer(values.type) or pa.types.is_floating(values.type)) or IDENTIFIER_NAME.search(name):
         return False

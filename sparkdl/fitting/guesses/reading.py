@@ -20,7 +20,6 @@ from sparkdl.data.source.queries import complete_samples, examine_columns, list_
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import infer_column_kind
 from sparkdl.data.tabular.identifiers import declare_integer_categories
-from sparkdl.data.tabular.string_columns import choose_unit, may_hold_numbers_or_times
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.fitting.guesses import encodings
@@ -28,7 +27,8 @@ from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK, Guesses
 from sparkdl.fitting.guesses.arrays import describe_lists
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.events import infer_event_fields
-from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
+from sparkdl.fitting.guesses.profile import ColumnProfile, may_hold_codes, profile_column
+from sparkdl.fitting.guesses.vectors import DENSITY_ROWS, list_word_counts, measure_word_vectors
 from sparkdl.nn.zoo.families import get_image_side
 
 FEW_ROWS = 32
@@ -54,7 +54,7 @@ def guess_columns(rows: pa.Table, spec: DataSpec) -> DataSpec:
     ambiguous = tuple(name for name in spec.ambiguous if name in names)
     own = DataSpec(tuple(names), columns=declared, numbers=Number(), missing=spec.missing, ambiguous=ambiguous)
     own = replace(own, min_category_count=spec.min_category_count)
-    codes = [name for name in names if profile_column(name, rows[name], rows).may_hold_codes]
+    codes = [name for name in names if may_hold_codes(name, rows[name])]
     own = infer_columns(own, open_source(rows), DEFAULT_NETWORK, codes).complete(own)
     own = declare_integer_categories(own, rows.schema)
     kinds = {
@@ -74,12 +74,11 @@ def describe(source: Source, spec: DataSpec, allowed: Guesses, codes: Collection
     names = [field.name for field in open_fields if _needs_sample(field, spec, allowed)]
     values = source.sample_values(names)
     values = complete_samples(source, values, spec.missing) if "late values" in allowed else values
-    strings = [f.name for f in open_fields if "kinds" in allowed and encodings.holds_plain_strings(f, spec)]
-    units = {name: "" for name in strings if may_hold_numbers_or_times(name, values[name], spec.missing)}
-    others = [name for name in strings if "units" in allowed and name not in units]
-    units |= {n: unit for n in others if (unit := choose_unit(n, values[n], spec.missing, spec.reading.folds_units))}
+    sampled = (field for field in open_fields if field.name in values)
+    chosen = {each.name: encodings.choose_examined_unit(each, values[each.name], spec, allowed) for each in sampled}
+    units = {name: unit for name, unit in chosen.items() if unit is not None}
     findings = examine_columns(source, units, spec) if units else {}
-    vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if "text" in allowed else []
+    vectors = list_vectors(source, [*list_word_counts(spec)]) if "text" in allowed else []
     if "text" in allowed and not spec.shape:
         vectors += list_vectors(source, [field.name for field in undeclared], MAX_ENTRIES + 1)
     values |= {name: _sample_vectors(source, name, is_declared=name in spec.columns) for name in vectors}

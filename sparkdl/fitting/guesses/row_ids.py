@@ -14,8 +14,6 @@ from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
 from sparkdl.data.tabular.vocabulary import hash_categories
-from sparkdl.data.text.detection import are_titles
-from sparkdl.fitting.guesses.misread import may_be_misread
 from sparkdl.fitting.guesses.profile import ColumnProfile
 
 MIN_NAMED_ROWS, MIN_ROWS = 20, 100  # in fewer rows, the values may differ by chance
@@ -44,8 +42,7 @@ def _may_be_row_id(column: ColumnProfile, sample: pa.ChunkedArray) -> bool:
         return False
     if IDENTIFIER_NAME.search(column.name) or (ROW_NAME.fullmatch(column.name) and column.counts_rows):
         return len(values) >= MIN_NAMED_ROWS
-    is_string = is_text(column.type) and column.kind == "category"
-    return is_string and len(values) >= MIN_ROWS and not (may_be_misread(column.name, values) or are_titles(values))
+    return is_text(column.type) and (column.kind == "category" or column.counts_rows) and len(values) >= MIN_ROWS
 
 
 def _count_values(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

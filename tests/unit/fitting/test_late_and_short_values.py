@@ -62,6 +62,25 @@ def test_only_strings_whose_words_repeat_are_no_row_ids(values, is_used):
     assert ("c" in infer({"c": values, "x": RNG.normal(size=300), "y": [0, 1] * 150}).features) == is_used
 
 
+@pytest.mark.parametrize(
+    ("values", "is_used"),
+    [(RNG.choice(200_000, 300, replace=False), True), (RNG.permutation(300), False), (np.arange(300) + 10**6, False)],
+    ids=["amounts", "row numbers", "codes"],
+)
+def test_distinct_integers_as_strings_are_amounts_unless_they_number_the_rows(values, is_used):
+    assert ("c" in infer({"c": values.astype(str), "x": np.ones(300), "y": [0, 1] * 150}).features) == is_used
+
+
+@pytest.mark.parametrize(
+    "values",
+    [TITLES, [str(i * i) for i in range(300)][::-1], [f"{i % 28 + 1} Jan 2020 10:00 CET" for i in range(300)]],
+    ids=["titles", "integers", "zone names"],
+)
+def test_the_listed_kind_is_the_one_that_the_fit_uses(values):
+    listed = infer({"c": values, "x": np.ones(300), "y": [0, 1] * 150}).features["c"]["kind"]
+    assert listed == type(guess(values)).__name__.lower()
+
+
 @pytest.mark.parametrize("step", ["MS", "QS"])
 @pytest.mark.parametrize(("pattern", "expected"), [("%m/%d/%Y", "month-first"), ("%d/%m/%Y", "day-first")])
 def test_successive_months_decide_the_format(step, pattern, expected):
