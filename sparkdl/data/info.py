@@ -78,7 +78,7 @@ class DataInfo:
     profile: InputProfile | None = field(default=None, kw_only=True, compare=False, repr=False)
     lengths: RowLengths | None = field(default=None, kw_only=True, compare=False, repr=False)
     threshold: DecisionThreshold | None = field(default=None, kw_only=True)
-    # The positive class of a stored or an initial model, which the class counts no longer decide.
+    # The positive class of a stored or an initial model, which takes precedence over the names.
     _positive: int | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The image columns that held paths in training, and may therefore do so in requests.
     _path_columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
@@ -102,7 +102,7 @@ class DataInfo:
         return self._get_own_positive()
 
     def _get_own_positive(self) -> int:
-        index = find_evident_positive(self.classes, self.class_counts) if self._positive is None else self._positive
+        index = find_evident_positive(self.classes) if self._positive is None else self._positive
         return 0 if index == 0 else 1
 
     def inherit_decisions(self, parent: DataInfo) -> DataInfo:

@@ -11,10 +11,12 @@ import numpy as np
 from sparkdl._base.typing import Array, Label
 
 POSITIVE_NAME = re.compile(
-    r"(?i)1|pos|positive|t|true|y|yes|(abnormal|anomal|attack|cancel|churn|defect|fail|fake|fraud|malignant|spam).*"
+    r"(?i)1|pos|positive|t|true|y|yes|dead|died|lost|sick|(abnormal|anomal|attack|attrit|cancel|churn|default|defect"
+    r"|disease|error|fail|fake|fault|fraud|malicious|malignant|malware|phish|spam|toxic).*"
 )
-NEGATIVE_NAME = re.compile(r"(?i)benign|healthy|legit(imate)?|none|normal|ok|no[nt]?[ _-].+")
-RARE_SHARE = 0.4  # of the rows; closer to a half, the rarer class would change from one sample to the next
+NEGATIVE_NAME = re.compile(
+    r"(?i)benign|clean|genuine|healthy|legit(imate)?|no|none|normal|ok|retained|safe|stayed|no[nt]?[ _-].+"
+)
 
 
 @dataclass(frozen=True)
@@ -55,11 +57,12 @@ class DecisionThreshold:
         return np.where(np.isnan(p), p, decisions)
 
 
-def find_evident_positive(classes: Sequence[Label], counts: Sequence[int] | None = None) -> int | None:
-    """Return the index of the positive one of two classes, or None if neither their names nor their `counts` tell.
+def find_evident_positive(classes: Sequence[Label]) -> int | None:
+    """Return the index of the positive one of two classes, or None if their names and their order do not tell.
 
     The second class is positive if it is a number or a Boolean, or if the user has ordered the classes. Otherwise a
-    name such as "yes" or "fraud" is, or the opposite of one such as "normal", or else the clearly rarer class.
+    name such as "yes" or "fraud" is, or the opposite of one such as "normal". Class counts play no part,
+    because they change from one sample to the next.
     """
     if len(classes) != 2:
         return None
@@ -67,6 +70,4 @@ def find_evident_positive(classes: Sequence[Label], counts: Sequence[int] | None
     if not (isinstance(second, str) and str(first) < second):
         return 1
     signs = [bool(POSITIVE_NAME.fullmatch(name)) - bool(NEGATIVE_NAME.fullmatch(name)) for name in map(str, classes)]
-    if signs[0] != signs[1]:
-        return int(np.argmax(signs))
-    return int(np.argmin(counts)) if counts and min(counts) < RARE_SHARE * sum(counts) else None
+    return int(np.argmax(signs)) if signs[0] != signs[1] else None

@@ -183,12 +183,12 @@ def _request_n_gram_student(
 
 
 def _finish_student(student: TrainedModel, teacher: TrainedModel, request: FitRequest) -> TrainedModel:
-    if not student.data.detected:  # the teacher has read any files, so the student reads later ones in the same way
-        student = replace(student, data=replace(student.data, csv=teacher.data.csv, detected=teacher.data.detected))
+    data = student.data.inherit_decisions(teacher.data)
+    if not data.detected:  # the teacher has read any files, so the student reads later ones in the same way
+        data = replace(data, csv=teacher.data.csv, detected=teacher.data.detected)
     if request.encoding is None:  # the weights of the soft labels are not a column of the user's data
-        spec = replace(student.data.spec, weight=teacher.data.spec.weight)
-        return replace(student, data=replace(student.data, spec=spec))
-    return student
+        data = replace(data, spec=replace(data.spec, weight=teacher.data.spec.weight))
+    return replace(student, data=data)
 
 
 def _find_rival(teacher: TrainedModel, info: DataInfo, has_own_labels: bool) -> TrainedModel | None:

@@ -24,10 +24,8 @@ def describe_performance(scorer: Scorer, evaluate: Evaluate, metrics: tuple[Metr
     threshold = scorer.data.threshold
     if len(scorer.classes) == 2:
         metrics = add_missing_metrics(metrics, AUC())
-    if threshold is not None or positive == 1:  # otherwise they would score the other class
-        metrics = add_missing_metrics(metrics, *DECISION_METRICS)
     histogram = ScoreHistogram(positive)
-    results = evaluate(data, metrics=(*add_missing_metrics(metrics, ConfusionMatrix()), histogram))
+    results = evaluate(data, metrics=(*add_missing_metrics(metrics, *DECISION_METRICS, ConfusionMatrix()), histogram))
     performance: dict[str, Any] = {"metrics": _select_scalars(results)}
     if histogram.name not in results or not results[histogram.name][1].any():
         return performance

@@ -21,6 +21,7 @@ from sparkdl.train.metrics.histogram import BINS, ScoreHistogram, get_bin_edges
 log = logging.getLogger(__name__)
 
 FEW_HITS = 10  # true positives, below which a precision is mostly luck
+RARE_SHARE = 0.4  # of the rows, below which a class is clearly the rarer of two
 ROUNDING = 1e-12  # of sums of weights, so that 9 rows of 10 reach a goal of 0.9
 
 Evaluate = Callable[..., dict[str, Any]]  # the method of a `TrainedModel`
@@ -74,14 +75,17 @@ def _find_positive(scorer: Scorer, label: Label | None) -> int | None:
             known = ", ".join(map(repr, classes[:10])) or "it has none, so omit positive"
             raise ConfigError(f"positive must be one of the model's classes ({known}); got {label!r}.")
         return classes.index(label)
-    if scorer.data.threshold is not None:
-        return scorer.data.threshold.positive
-    if classes and (scorer.data.positive != 1 or find_evident_positive(classes, scorer.data.class_counts) != 1):
+    if not classes:
+        return None
+    # The counts never choose the class. They can only confirm that a user means the model's positive one.
+    index, counts = scorer.data.positive, scorer.data.class_counts or ()
+    is_rare = len(counts) == 2 and counts[index] < RARE_SHARE * sum(counts)
+    if not (scorer.data.threshold or is_rare or find_evident_positive(classes) == index):
         raise ConfigError(
             f"The threshold needs a positive class, which could be any of {', '.join(map(repr, classes[:10]))}. Name "
-            f"it, as in positive={classes[scorer.data.positive]!r}."
+            f"it, as in positive={classes[index]!r}."
         )
-    return 1 if classes else None
+    return index
 
 
 def choose_threshold(evaluate: Evaluate, data: Any, goal: DecisionThreshold, min_rows: int = 1) -> DecisionThreshold:

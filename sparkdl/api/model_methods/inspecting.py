@@ -119,8 +119,8 @@ class Inspection(ModelBase):
             recall: Minimum recall. The highest threshold that reaches it is chosen.
             costs: The costs of a false positive and of a false negative. The threshold minimizes the total cost.
             positive: The class that the threshold applies to. Below it, the most probable other class is predicted.
-                It is required, unless the model's threshold names it, or the second of two classes is evidently
-                positive: a number, a Boolean, a word such as "yes" or "spam", or a name with under 40 % of the rows.
+                It is required, unless the model's threshold names it, or the positive one of two classes is evident:
+                it is a number, a Boolean or a word such as "yes" or "spam", or it has under 40 % of the rows.
 
         Returns:
             A new model, which applies the threshold wherever it predicts or evaluates labels, and keeps it when saved.

@@ -11,6 +11,7 @@ import pytest
 from sklearn.metrics import f1_score, precision_score, recall_score
 
 import sparkdl
+from sparkdl.api.inspection.performance import describe_performance
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.addition import _publish
 from sparkdl.lake.run.runner import RetrainRun
@@ -134,7 +135,6 @@ def test_an_anomaly_detector_takes_a_score():
         ("y", TEST, {"costs": (1, -1)}, "positive costs"),
         ("y", TEST[~TEST.y], {"recall": 0.5}, "got 0 positive"),
         ("y", TEST.assign(x=0.0), {"precision": 0.9}, "the highest is 0.[23]"),
-        ("name", 0.5, {}, "positive='fraud'"),
         ("name", 0.5, {"positive": "Fraud"}, "one of the model's classes"),
         ("grade", 0.5, {}, "needs a positive class"),
     ],
@@ -228,13 +228,47 @@ def test_without_a_threshold_the_metrics_score_the_positive_class(names, positiv
     assert model.calibration(test).compute_threshold_metrics([0.5])[0].recall == expected
 
 
-@pytest.mark.parametrize("cats", [290, 310])
-def test_of_two_balanced_names_the_second_is_positive_and_a_threshold_must_name_one(cats):
-    rows = TRAIN.assign(y=np.where(TRAIN.x.rank(method="first") <= cats, "cat", "dog"))
-    model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(("x",), "y"), valid=rows, **QUICK)
-    assert model.calibration(rows).label == "dog"
+def fit_two_names(names, first_rows, **options):
+    rows = TRAIN.assign(y=np.where(TRAIN.x.rank(method="first") <= first_rows, *names))
+    return rows, sparkdl.fit(rows, "mlp", sparkdl.DataSpec(("x",), "y"), valid=rows, **QUICK, **options)
+
+
+@pytest.mark.parametrize("cats", [60, 290, 310])
+def test_of_two_neutral_names_the_second_is_positive_whatever_the_counts(cats):
+    rows, model = fit_two_names(("cat", "dog"), cats, metrics=["recall"])
+    expected = pytest.approx(recall_score(rows.y, model.predict_labels(rows), pos_label="dog"))
+    assert (model.verdict.metrics["recall"], model.evaluate(rows)["recall"]) == (expected, expected)
+    assert sparkdl.compare({"a": model, "b": model}, rows).metrics["b"]["recall"] == expected
+    assert model.calibration(rows).label == model.explain({"x": 0.0}).describe()["target"] == "dog"
     with pytest.raises(ConfigError, match=r"needs a positive class.*positive='dog'"):
         model.with_threshold(0.3)
+
+
+@pytest.mark.parametrize(
+    ("names", "first_rows", "classes", "positive"),
+    [
+        (("cat", "dog"), 500, None, "dog"),
+        (("cat", "dog"), 500, ["dog", "cat"], "cat"),
+        (("churned", "stayed"), 500, None, "churned"),
+        (("left", "stayed"), 300, None, "left"),
+    ],
+    ids=str,
+)
+def test_a_threshold_takes_an_evident_positive_class(names, first_rows, classes, positive):
+    rows, model = fit_two_names(names, first_rows, classes=classes)
+    assert model.classes[model.with_threshold(0.3).data.positive] == model.calibration(rows).label == positive
+
+
+def test_the_report_scores_a_positive_class_that_is_the_first(models):
+    model = models["name"]
+    metrics = describe_performance(model.scorer, model.evaluate, (), TEST)["metrics"]
+    assert metrics["recall"] == pytest.approx(recall_score(TEST.name, model.predict_labels(TEST), pos_label="fraud"))
+
+
+def test_a_student_describes_its_teachers_class(models):
+    teacher = models["name"].with_threshold(0.5, positive="ok")
+    student = sparkdl.tuning.distill(teacher, TRAIN, "mlp", workers=1, training=sparkdl.Training(epochs=1)).model
+    assert (student.calibration(TEST).label, student.threshold) == ("ok", 0.5)
 
 
 def test_models_with_and_without_a_threshold_are_compared_on_one_class():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -112,6 +113,9 @@ def test_two_classes_keep_their_odds_beside_a_third():
 
 def test_the_threshold_and_the_positive_class_are_inherited(tmp_path):
     first = fit_quickly(draw_states(0.1), label="state")
+    record = json.loads(json.dumps(first.data.to_json()))
+    del record["positive"]  # as in release 0.10.0, whose positive class was the rarer one
+    first = replace(first, data=DataInfo.from_json(record))
     first.with_threshold(0.2, positive="left").save(tmp_path / "model")
     rows = draw_states(0.9)
     tuned = fit_quickly(rows, None, weights=tmp_path / "model")
@@ -130,7 +134,7 @@ def test_a_model_that_stores_no_positive_class_keeps_that_of_its_counts():
     assert DataInfo.from_json(record).positive == 1
 
 
-@pytest.mark.parametrize(("share", "names"), [(0.1, ("left", "remained")), (0.5, ("churned", "stayed"))])
+@pytest.mark.parametrize(("share", "names"), [(0.1, ("left", "stayed")), (0.5, ("churned", "stayed"))])
 def test_explanations_describe_the_positive_class(share, names):
     model = fit_quickly(draw_states(share, names), label="state", epochs=5)
     other = model.with_threshold(0.5, positive=names[1])
