@@ -120,9 +120,10 @@ def _estimate_chances(sample: Array) -> Array:
 
 
 def _is_counter(sample: Array, column: int, rows: int) -> bool:
-    """Return whether a column looks like a row number, which may be all that distinguishes duplicate rows."""
+    """Return whether a column looks like a row number with any step, which may be all that tells duplicates apart."""
     codes = sample[:, column]
-    if (codes >= 0).any() or not rows / 2 <= np.ptp(codes) <= 2 * rows:
+    step = max(np.gcd.reduce(np.diff(codes.astype(np.int64))), 1)
+    if (codes >= 0).any() or not rows / 2 <= np.ptp(codes) / step <= 2 * rows:
         return False
     return len(sample) < rows or len(np.unique(np.delete(sample, column, axis=1), axis=0)) < len(sample)
 

@@ -152,12 +152,12 @@ def keeps_copies_together(x: np.ndarray, y: np.ndarray, copies: int, *, is_table
 
 
 @pytest.mark.parametrize(
-    ("width", "position", "is_table"), [(8, 3, False), (40, 0, False), (40, 40, False), (3, 1, True)]
+    ("width", "position", "step", "is_table"),
+    [(8, 3, 1, False), (40, 0, 1, False), (40, 40, 1, False), (3, 1, 1, True), (8, 0, 10, False)],
 )
-def test_a_counter_is_recognized_by_its_values(width: int, position: int, is_table: bool) -> None:
-    x = np.insert(
-        np.tile(np.random.default_rng(0).normal(size=(50, width)), (7, 1)), position, np.arange(350) + 1000, 1
-    )
+def test_a_counter_is_recognized_by_its_values(width: int, position: int, step: int, is_table: bool) -> None:
+    copies = np.tile(np.random.default_rng(0).normal(size=(50, width)), (7, 1))
+    x = np.insert(copies, position, step * np.arange(350) + 1003, 1)
     assert keeps_copies_together(x, np.arange(350) % 50, 7, is_table=is_table)
 
 
