@@ -15,6 +15,7 @@ from sparkdl._base.inputs import Input
 from sparkdl.data import Events
 from sparkdl.data.info import find_ordering_time
 from sparkdl.data.tabular.event_encoder import list_event_encoders
+from sparkdl.data.tabular.kinds.events import holds_events
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.upgrade import upgrade
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
@@ -273,6 +274,21 @@ def test_a_network_for_lists_skips_the_padding_without_changing_its_outputs():
 def test_transfers_with_the_field_names_of_messages_are_events():
     rows = [{"sent": [{"from": f"account {i % 3}", "value": f"{i}.50"}], "x": i % 3, "y": i % 2} for i in range(40)]
     assert get_kind(fit(rows, "mlp"), "sent").numbers == ("value",)
+
+
+@pytest.mark.parametrize(
+    ("senders", "values", "is_events"),
+    [
+        (["system", "north", "south"], [f"{i}.50" for i in range(30)], True),
+        (["north", "south"], ["paid in full today", "sent back to the shop"], True),
+        (["north", "south"], [f"where is my order {i}" for i in range(30)], False),
+        (["human", "gpt", "gtp"], ["yes", "no"], False),
+    ],
+)
+def test_the_values_tell_events_from_messages(senders, values, is_events):
+    items = [[{"from": senders[i % len(senders)], "value": values[i % len(values)]}] for i in range(30)]
+    column = pa.chunked_array([items])
+    assert holds_events(column.type, column) == is_events
 
 
 def test_chats_are_no_events():

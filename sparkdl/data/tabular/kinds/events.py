@@ -44,6 +44,7 @@ LARGEST = 1e30  # magnitude of a stored number, which leaves float32 room for sc
 TIME_TOLERANCE = 1e-5  # days, by which an age may be rounded
 SAMPLED_MESSAGES = 100
 MAX_VALUE_WORDS = 2  # as in "12.50 EUR"; longer contents are the messages of named speakers
+MIN_VALUE_REPEATS = 5  # from which longer contents are categories
 FIELD_KINDS: dict[str, type[base.Kind]] = {"number": Number, "category": Category, "time": Time}
 
 Reader = Callable[[Field, pa.Array, InvalidRowCollector], Array]
@@ -267,8 +268,11 @@ def holds_events(arrow_type: pa.DataType, sample: pa.ChunkedArray | None = None)
     if names.isdisjoint(ROLE_KEYS) or names.isdisjoint(CONTENT_KEYS):
         return True
     items = [] if sample is None else pc.list_flatten(sample).drop_null()[:SAMPLED_MESSAGES].to_pylist()
-    words = [len(str(item[min(names.intersection(CONTENT_KEYS))]).split()) for item in items]
-    return bool(items and not any(map(has_known_role, items)) and np.median(words) <= MAX_VALUE_WORDS)
+    if 2 * sum(map(has_known_role, items)) >= len(items):
+        return False
+    texts = [str(item[min(names.intersection(CONTENT_KEYS))]) for item in items]
+    is_short = np.median([len(text.split()) for text in texts]) <= MAX_VALUE_WORDS
+    return bool(is_short) or len(texts) >= MIN_VALUE_REPEATS * len(set(texts))
 
 
 def _measure_spans(
