@@ -312,6 +312,9 @@ def _mark_text_columns(data: Any, release: str | None) -> Any:
     if "splits_by_prompt" not in data.get("reading", ()):
         for kind in (kind for kind in kinds if kind["kind"] == "text" and not kind.get("encoder")):
             kind["_default_words"] = NGRAM_WORDS
+    if "recognizes_copies" not in data.get("reading", ()):  # up to 0.10.0
+        for kind in (kind for kind in kinds if kind["kind"] == "text" and kind.get("encoder")):
+            kind["_reads_one_window"] = kind.get("tune", "frozen") == "frozen"
     for kind in (kind for kind in kinds if kind["kind"] == "events"):
         kind.setdefault("zone", "UTC")  # in which 0.10.0 read all times without one
     for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):

@@ -50,6 +50,7 @@ KINDS: dict[str, type[Kind]] = {
 OPTIONAL_KEYS = (
     "format", "markers", "unit", "needs_unit", "period", "amounts", "numbers", "head", "joined", "lora_rank",
     "allow_nan", "keeps_last", "kinds", "lenient", "caseless", "_reads_whole_text", "_default_words",
+    "_reads_one_window",
 )  # fmt: skip
 PARSING_KEYS = ("kind", "format", "decimal", "markers", "unit", "needs_unit", "period", "amounts")
 
@@ -71,11 +72,13 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     for key in ("prompt", "padding"):
         if values.get(key, "") is None:
             del values[key]
-    if isinstance(kind, Events):
-        values["matches"] = list(map(list, kind.matches))
     if pins_default_count(kind):
         values["has_min_count"] = True
-    return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
+    return {"kind": name, **{key: _to_lists(value) for key, value in values.items()}}
+
+
+def _to_lists(value: Any) -> Any:
+    return list(map(_to_lists, value)) if isinstance(value, tuple) else value
 
 
 def describe_parsing(kind: Kind) -> dict[str, Any]:

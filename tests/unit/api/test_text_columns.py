@@ -11,6 +11,7 @@ import pytest
 import sparkdl
 from sparkdl import nn, optim, pretrained, tuning
 from sparkdl.data import Category, DataInfo, Image, Text
+from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.storage.upgrade import upgrade
 from sparkdl.strategies import AllReduce, ModelAveraging, ModelParallel, ParameterServer
@@ -77,6 +78,30 @@ def test_ngrams_read_the_whole_text_unless_a_stored_model_did_not(is_earlier, tm
     assert np.array_equal(first, second) == is_earlier == (not model.data.spec.reading.splits_by_prompt)
 
 
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_a_frozen_encoder_reads_the_whole_text_unless_a_stored_model_did_not(is_earlier, tmp_path):
+    model = fit_mixed("frozen")
+    if is_earlier:
+        record = model.data.to_json()
+        del record["reading"]["recognizes_copies"]
+        data = DataInfo.from_json(upgrade("model", {"data": record, "history": []})["data"])
+        model = replace(model, data=restore_encoders(data, encoders_to_tensors(model.data)))
+    model.save(tmp_path / "model")
+    rows = FEW.loc[[0, 0]].assign(text=["my " * 1000 + end * 50 for end in ("card ", "fee ")])
+    first, second = sparkdl.load(tmp_path / "model").predict(rows)
+    assert np.allclose(first, second, atol=1e-7) == is_earlier
+
+
+def test_a_frozen_encoder_averages_the_windows_of_long_texts():
+    encoder = pretrained.load(GOLDEN / "bert")
+    room = encoder.in_shape[0] - 2
+    windows = ["card " * room, "bad " * (room // 2)]
+    rows = pd.DataFrame({"text": ["".join(windows)] * 3 + ["good"], "intent": list("abab")})
+    feature = fit(KINDS["frozen"], rows).data.preprocess.features[0]
+    long = np.average(encoder.encode(windows), axis=0, weights=[room + 2, room // 2 + 2])
+    np.testing.assert_allclose(feature.mean, (3 * long + encoder.encode(["good"])[0]) / 4, atol=1e-5)
+
+
 def test_a_pair_that_exceeds_the_limit_only_together_is_counted(caplog):
     rows = pd.DataFrame({"a": ["my card " * 2, "my card"], "b": ["bad fee", "my card card"], "y": ["p", "q"]})
     net = {"name": str(GOLDEN / "bert"), "max_length": 8}
@@ -124,8 +149,9 @@ def test_frozen_encoder_runs_once_per_row(monkeypatch):
     monkeypatch.setattr(
         pretrained.Encoder, "embed_preprocessed", lambda self, x: counts.append(len(x)) or embed(self, x)
     )
-    fit(KINDS["frozen"], epochs=3, valid=FEW[:8])  # a random split of such rare classes would be corrected
-    assert sum(counts) == len(FEW) + 8
+    rows = FEW.assign(text=["card " * 40, *FEW.text[1:].str[:25]])  # the first has two windows
+    fit(KINDS["frozen"], rows, epochs=3, valid=rows[1:9])  # a random split of such rare classes would be corrected
+    assert sum(counts) == len(rows) + 1 + 8
 
 
 def test_a_frozen_encoder_follows_the_precision_of_the_model(tmp_path):
@@ -247,7 +273,7 @@ def test_ensemble_of_text_models_survives_saving(name, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("net", "name", "key"), [("tabular", "frozen", "data.columns.text"), (str(GOLDEN / "bert"), None, "model")]
+    ("net", "name", "key"), [("tabular", "lora", "data.columns.text"), (str(GOLDEN / "bert"), None, "model")]
 )
 def test_a_fit_whose_texts_are_mostly_cut_needs_max_length(net, name, key):
     rows = pd.DataFrame({"text": ["card", "fee", "my card " * 40, "my fee " * 40, "the " * 80], "intent": [*"ababa"]})

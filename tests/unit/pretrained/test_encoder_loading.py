@@ -283,6 +283,7 @@ def test_a_column_applies_its_prompt_and_keeps_the_end_of_long_text(folder, tmp_
     texts = ["my card", "good " * 1000 + "bad fee", None, "why"]
     rows = pa.table({"text": texts * 2, "label": ["a", "b"] * 4})
     column = {"kind": "text", "encoder": str(folder), "tune": tune, "prompt": "how "}
+    column["max_length"] = 32 if tune == "frozen" else 0  # without it, a frozen encoder reads all windows
     spec = sparkdl.DataSpec(["text"], "label", columns={"text": column}, valid_fraction=0)
     sparkdl.fit(rows, [nn.Dense(2)], spec, training={"epochs": 1}, workers=1).save(tmp_path / "model")
     model = sparkdl.load(tmp_path / "model")

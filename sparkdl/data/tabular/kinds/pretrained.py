@@ -157,9 +157,9 @@ class Text(PretrainedKind):
         encoder: Hugging Face model name or local folder. Without it, n-grams are used and nothing is downloaded.
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
-        max_length: Number of tokens to keep. 0 means the encoder's limit, or the whole text for n-grams. A warning
-            counts the truncated rows. If most rows would lose over half their text, a supervised fit from scratch
-            raises an error unless `max_length` is set.
+        max_length: Number of tokens to keep. 0 means the whole text for n-grams and for a frozen encoder, which
+            averages over windows, and otherwise the encoder's limit. A warning counts the truncated rows. If most rows
+            would lose over half their text, a supervised fit from scratch raises an error unless `max_length` is set.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
@@ -175,6 +175,10 @@ class Text(PretrainedKind):
     prompt: str | None = field(default=None, kw_only=True)
     # The words that a stored model's n-grams read if `max_length` is 0.
     _default_words: int = field(default=0, kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
+    # Whether a stored model's frozen encoder truncates texts if `max_length` is 0.
+    _reads_one_window: bool = field(
+        default=False, kw_only=True, repr=False, compare=False, metadata={"is_derived": True}
+    )
 
     _tuned_dtype = "int32"
 
@@ -234,12 +238,14 @@ class Text(PretrainedKind):
             raise DataError(
                 f"{self.encoder} reads only {self._limit:,} tokens, but {count:,} of {rows:,} texts in column {name!r} "
                 f"are over twice as long. To learn from that part of each text, set {key}.max_length = {self._limit}. "
-                "To read whole texts, use n-grams or an encoder with a longer context."
+                "To read whole texts, use n-grams, a frozen encoder or one with a longer context."
             )
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         limit = self._limit
         full = trim_and_mask_missing(values, missing).fill_null("")
+        if self.is_frozen and not (self.max_length or self._reads_one_window):
+            return self._embed_windows(full.to_pylist())
         keeps_end = self.encoder and self.get_tokenizer().truncation_side == "left"
         kept = (-CHARS_PER_TOKEN * limit,) if keeps_end else (0, CHARS_PER_TOKEN * limit)
         texts = pc.utf8_slice_codeunits(full, *kept).to_pylist()
@@ -251,6 +257,20 @@ class Text(PretrainedKind):
                 problems.truncated[HALVED.format(name)] += rows
         was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
         return result._replace(truncated=result.truncated | was_cut)
+
+    def _embed_windows(self, texts: Sequence[str]) -> Payloads:
+        """Embed whole texts. A long one gets the mean of its windows, weighted by their token counts."""
+        from sparkdl.pretrained.windows import Windows
+
+        tokenizer = self.get_tokenizer()
+        splitter = Windows(tokenizer, tokenizer.count_tokens, self._limit, CHARS_PER_TOKEN * self._limit, overlap=0)
+        parts = [[text] for text in texts]
+        for i in np.flatnonzero(tokenizer.tokenize(texts, cores=self.get_encoder().device_cores).truncated):
+            parts[i] = [texts[i][start:end] for start, end in splitter.find(texts[i])]
+        windows = self._tokenize_or_embed([*itertools.chain.from_iterable(parts)])
+        rows = [*itertools.starmap(slice, itertools.pairwise(itertools.accumulate(map(len, parts), initial=0)))]
+        payloads = [_average_vectors(windows.payloads[row], windows.identities[row]) for row in rows]
+        return Payloads(payloads, [b"".join(windows.identities[row]) for row in rows])
 
     def _tokenize_or_embed(self, texts: Sequence[str]) -> Payloads:
         encoder = self.get_encoder()
@@ -477,6 +497,14 @@ class PretrainedFeatureEncoder(Feature):
 def select_pretrained(kinds: Mapping[str, Kind]) -> dict[str, PretrainedKind]:
     """Return the kinds that name a pretrained encoder, by column name."""
     return {name: kind for name, kind in kinds.items() if isinstance(kind, PretrainedKind) and kind.encoder}
+
+
+def _average_vectors(vectors: Sequence[bytes], tokens: Sequence[bytes]) -> bytes:
+    """Return the mean of serialized float32 vectors, weighted by the lengths of their token IDs."""
+    if len(vectors) == 1:
+        return vectors[0]
+    mean = np.average([np.frombuffer(each, np.float32) for each in vectors], axis=0, weights=[*map(len, tokens)])
+    return np.asarray(mean, np.float32).tobytes()
 
 
 def _split_texts(texts: Sequence[str] | Array) -> list[Any]:
