@@ -29,11 +29,11 @@ from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fitting.arguments.function_losses import is_foreign_loss
+from sparkdl.fitting.arguments.labels import add_detected_task, resolve_label
 from sparkdl.fitting.arguments.settings import FitSettings
 from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
 from sparkdl.fitting.guesses.inference import infer_network
-from sparkdl.fitting.guesses.label_reading import add_detected_task, resolve_label
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object

@@ -27,7 +27,8 @@ from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.features import FIRST_TEXT, find_prompts
-from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
+from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.fitting.guesses.profiling import profile_columns
 from sparkdl.nn.layers.text_readers import HypothesisScorer
 
 SAMPLE_ROWS = 100

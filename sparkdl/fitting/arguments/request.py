@@ -34,6 +34,7 @@ from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fitting.arguments import full_tuning
 from sparkdl.fitting.arguments.base_models import identify_base_model
+from sparkdl.fitting.arguments.labels import add_detected_task, resolve_label
 from sparkdl.fitting.arguments.loss_groups import GROUPS, fill_groups
 from sparkdl.fitting.arguments.presets import RECIPES
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_component, resolve_loss
@@ -42,7 +43,6 @@ from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.defaults.negatives import can_share_negatives
 from sparkdl.fitting.guesses.allowed import NEED_DROPOUT, Guesses
 from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.label_reading import add_detected_task, resolve_label
 from sparkdl.fitting.guesses.several_labels import resolve_several_labels
 from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.plan.resume import CheckpointPlan

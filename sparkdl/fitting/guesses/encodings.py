@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -43,10 +43,8 @@ from sparkdl.data.text.detection import are_titles, detect_text_or_sparse_vector
 from sparkdl.fitting.guesses.allowed import Guesses
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
+from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.vectors import guess_vectors
-
-if TYPE_CHECKING:
-    from sparkdl.fitting.guesses.profile import ColumnProfile
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,8 @@ from sparkdl.fitting.guesses.features import order_texts
 from sparkdl.fitting.guesses.label_detection import detect_task
 from sparkdl.fitting.guesses.label_reading import infer_label_task, read_labelled_sample
 from sparkdl.fitting.guesses.look_alikes import review_integer_lists
-from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
+from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.fitting.guesses.profiling import profile_columns
 from sparkdl.fitting.guesses.reading import sample_and_profile
 from sparkdl.fitting.guesses.row_ids import list_row_ids
 from sparkdl.fitting.guesses.selection import Selection

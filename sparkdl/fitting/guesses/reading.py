@@ -27,7 +27,8 @@ from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK, Guesses
 from sparkdl.fitting.guesses.arrays import describe_lists
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.events import infer_event_fields
-from sparkdl.fitting.guesses.profile import ColumnProfile, may_hold_codes, profile_column
+from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.fitting.guesses.profiling import may_hold_codes, profile_column
 from sparkdl.fitting.guesses.vectors import DENSITY_ROWS, list_word_counts, measure_word_vectors
 from sparkdl.nn.zoo.families import get_image_side
 

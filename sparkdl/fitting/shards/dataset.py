@@ -54,13 +54,13 @@ from sparkdl.data.text.encoders import (
     set_encoder_precision,
     set_frozen_column_device,
 )
+from sparkdl.fitting.arguments.labels import resolve_multilabel_target
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.resuming import describe_given
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.encodings import INFERRED
-from sparkdl.fitting.guesses.label_reading import resolve_multilabel_target
 from sparkdl.fitting.guesses.reading import infer_columns, infer_label_unit
 from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
 from sparkdl.fitting.plan.workers import Cluster, describe_cluster

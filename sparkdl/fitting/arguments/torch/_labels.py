@@ -10,7 +10,7 @@ from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.fitting.guesses.label_reading import resolve_multilabel_target
+from sparkdl.fitting.arguments.labels import resolve_multilabel_target
 from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import takes_classes

@@ -39,10 +39,10 @@ from sparkdl.fitting.arguments.function_losses import (
     resolve_position_loss,
     takes_whole_masks,
 )
+from sparkdl.fitting.arguments.labels import resolve_mask_loss, resolve_multilabel_target
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_loss
 from sparkdl.fitting.arguments.torch._labels import follow_label_names
 from sparkdl.fitting.arguments.torch._tasks import describe_step_loss, keep_function_task, needs_probabilities
-from sparkdl.fitting.guesses.label_reading import resolve_mask_loss, resolve_multilabel_target
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
