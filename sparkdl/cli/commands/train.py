@@ -48,8 +48,9 @@ from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.fitting.arguments.base_models import identify_base_model, use_stored_base
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.inference import infer_config
+from sparkdl.fitting.guesses.parents import follow_parent, read_stored_info
 from sparkdl.fitting.guesses.selection import SPLIT_KEYS, Selection
-from sparkdl.fitting.guesses.stored import follow_parent, read_stored_info, restore_config
+from sparkdl.fitting.guesses.stored import restore_config
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import choose_task, takes_values

@@ -14,7 +14,8 @@ from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.presets import RECIPES, Preset
 from sparkdl.fitting.arguments.settings import FitSettings
-from sparkdl.fitting.guesses.stored import read_resumed_settings, read_stored_spec
+from sparkdl.fitting.guesses.parents import read_stored_spec
+from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.optim import Schedule
 

@@ -93,6 +93,10 @@ class Selection(NamedTuple):
         roles = {"label": spec.label, "weight": spec.weight, "valid_column": spec.valid_column}
         return dict(json.loads(json.dumps(self._asdict() | roles)))
 
+    def allows_features(self, stored: tuple[str, ...]) -> bool:
+        """Return whether these settings leave the features of a stored model or run unchanged."""
+        return tuple(self.features) in ((), stored) and {*self.exclude}.isdisjoint(stored)
+
     @property
     def reads_table(self) -> bool:
         """Whether the network is a built-in one for tables, so that the inferred column kinds apply."""

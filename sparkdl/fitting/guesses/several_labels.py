@@ -23,11 +23,11 @@ from sparkdl.data.threshold import find_evident_positive
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.label_reading import infer_label_task
 from sparkdl.fitting.guesses.labels import collect_distinct
+from sparkdl.fitting.guesses.parents import read_stored_spec
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.profiling import profile_columns
 from sparkdl.fitting.guesses.reading import infer_label_unit
 from sparkdl.fitting.guesses.selection import Selection
-from sparkdl.fitting.guesses.stored import read_stored_spec
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION, TASKS, is_fallback_loss, rules_out_classes
 
