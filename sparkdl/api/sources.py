@@ -149,3 +149,13 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
     """
     source = open_local(data).select(info.evaluation_spec if labelled else info.scoring_spec, info)
     return LenientColumns.of(None if source.path else info).check(source.iterate_batches())  # files check themselves
+
+
+def check_scored_rows(source: Source, info: DataInfo) -> None:
+    """Raise DataError for labeled rows that `predict` or `transform` would refuse as a whole."""
+    if source.spark is not None:
+        from sparkdl.api.inference.executor_warnings import check_dataframe
+
+        check_dataframe(source.select(info.scoring_spec, info).rows, info, reads_all=True)
+    elif source.path is None and LenientColumns.of(info).columns:
+        list(read_rows(source.data, info))

@@ -28,6 +28,7 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
 from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.data.spark.location import locate
+from sparkdl.data.spark.scored_files import require_features_in_query
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.output.copies import CopiedColumns
@@ -224,6 +225,8 @@ def score_partition(
         if uses_deltalake and delta.is_up_to_date():
             return version, None
         features = source.read(manifest, needed)
+        if info is not None:
+            require_features_in_query(features, info, reads_all=True)
         score = partial(_predict_with_version_column, version=version, model=model, options=score_options)
         scored = score(features)
         keeps_input_rows = column in scored.columns

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
@@ -16,12 +17,16 @@ from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.column_types import describe_parsing
 from sparkdl.data.tabular.event_fields import flatten_events
 from sparkdl.data.tabular.records import columns_to_structured_array
+from sparkdl.errors import DataError
+from sparkdl.tracking.mlflow_pyfunc import MlflowModel
+from tests.support.commands import require_success
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 ROWS = 120
 SEEDS = [0, pytest.param(1, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.long)]
 MARKERS = (None, "", "NA", "N/A", "null")
+PLACES = ["weight", "member.weight", "history.weight"]
 EPOCH = pd.Timestamp("1970-01-01")
 
 
@@ -186,23 +191,76 @@ def ask_server(model, rows):
     return json.loads(app._score(json.dumps({"dataframe_records": rows}).encode(), JSON).body)["predictions"]
 
 
+def write_json(rows, folder):
+    (path := folder / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)), encoding="utf-8")
+    return path
+
+
+def write_parquet(rows, folder):
+    pq.write_table(pa.Table.from_pylist(rows), path := folder / "rows.parquet")
+    return path
+
+
+def run_predict(model, rows, folder):
+    model.save(folder / "model")
+    require_success("predict", folder / "model", write_json(rows, folder), folder / "out.parquet")
+    return pq.read_table(folder / "out.parquet")["prediction"]
+
+
 WAYS = {
-    "frame": lambda model, rows: model.predict(pd.DataFrame(rows)),
-    "table": lambda model, rows: model.predict(pa.Table.from_pylist(rows)),
-    "dicts": lambda model, rows: model.predict(rows),
-    "single rows": lambda model, rows: [model.predict(row) for row in rows[:3]],
-    "server": ask_server,
+    "frame": lambda model, rows, folder: model.predict(pd.DataFrame(rows)),
+    "table": lambda model, rows, folder: model.predict(pa.Table.from_pylist(rows)),
+    "dicts": lambda model, rows, folder: model.predict(rows),
+    "single rows": lambda model, rows, folder: [model.predict(row) for row in rows[:3]],
+    "json": lambda model, rows, folder: model.predict(write_json(rows, folder)),
+    "parquet": lambda model, rows, folder: model.predict(write_parquet(rows, folder)),
+    "command": run_predict,
+    "mlflow": lambda model, rows, folder: MlflowModel(model).predict(pd.DataFrame(rows)),
+    "server": lambda model, rows, folder: ask_server(model, rows),
 }
 
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_way_to_score_reads_each_place_as_training_does(seed, way):
+def test_every_way_to_score_reads_each_place_as_training_does(seed, way, tmp_path_factory):
     model, table = fit_features(seed), make_table(seed)[:12]
     expected = model.predict(table).ravel()
     for rows in (table.to_pylist(), rewrite_rows(seed, len(table))):
-        found = np.ravel(WAYS[way](model, rows))
+        found = np.ravel(WAYS[way](model, rows, tmp_path_factory.mktemp("rows")))
         np.testing.assert_allclose(found, expected[: 3 if way == "single rows" else None], atol=1e-5)
+
+
+def add_predictions(model, rows, seed):
+    """Label the rows with the predictions of their training form, so that reading them alike gives no error."""
+    return pa.Table.from_pylist(rows).append_column("y", [model.predict(make_table(seed)[: len(rows)]).ravel()])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_evaluation_reads_each_place_as_training_does(seed):
+    model = fit_features(seed)
+    assert model.evaluate(add_predictions(model, rewrite_rows(seed, 12), seed), 1)["mae"] < 1e-5
+
+
+def spoil(place):
+    """Return rows in which a third of the weights in one place have an unknown unit."""
+    rows = make_table(0)[:60].to_pylist()
+    for i, row in enumerate(rows[::3]):
+        holders = dict(zip(PLACES, (row, row["member"], row["history"][0]), strict=True))
+        holders[place]["weight"] = f"{i} lb"
+            f"{i} lb"
+        )
+    return rows
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_every_way_to_score_refuses_unreadable_values_in_each_place(place, tmp_path_factory):
+    model, rows = fit_features(0), spoil(place)
+    refusal = rf"'{place}' of .* is unreadable in 20 of 60"
+    for way in WAYS.keys() - {"single rows"}:
+        with pytest.raises(AssertionError if way == "command" else DataError, match=refusal):
+            WAYS[way](model, rows, tmp_path_factory.mktemp("rows"))
+    with pytest.raises(DataError, match=refusal):
+        model.evaluate(add_predictions(model, rows, 0))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -214,9 +272,15 @@ def test_the_server_reads_a_request_that_mixes_types_in_each_place(seed):
 
 @pytest.mark.long
 def test_spark_reads_each_place_as_training_does(spark):
+    from pyspark.sql import functions as F
+
     model, table = fit_features(0), make_table(0)
+    expected = model.predict(table).ravel()
     for rows in (table.to_pylist(), rewrite_rows(0, ROWS)):
-        scored = model.transform(spark.createDataFrame(pa.Table.from_pylist(rows)))
-        np.testing.assert_allclose(
-            [row.prediction for row in scored.collect()], model.predict(table).ravel(), atol=1e-5
-        )
+        df = spark.createDataFrame(add_predictions(model, rows, 0)).coalesce(1)
+        scored = model.transform(df).select("prediction", model.predict_udf()(F.struct(*df.columns)))
+        np.testing.assert_allclose(scored.collect(), np.column_stack([expected, expected]), atol=1e-5)
+    assert model.evaluate(df, 1)["mae"] < 1e-5
+    for place in PLACES:
+        with pytest.raises(DataError, match=rf"'{place}' of the input is unreadable in 20 of 60"):
+            model.transform(spark.createDataFrame(pa.Table.from_pylist(spoil(place))))

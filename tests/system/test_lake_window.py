@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.dataset as ds
 import pyarrow.parquet as pq
@@ -16,7 +17,7 @@ import pytest
 from sparkdl import fit
 from sparkdl.config import Config, from_dict, load
 from sparkdl.errors import DataError
-from sparkdl.lake import Registry, ServedModel, retrain, score_partition
+from sparkdl.lake import Registry, ServedModel, add_version, retrain, score_partition
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.window import plan_training_window
@@ -126,6 +127,21 @@ def test_partition_without_labels_is_scored_but_not_trained_on(spark, tmp_path):
     assert score_partition(served, "5", str(tmp_path / "out"), spark=spark) == ("000001", 100)
     with pytest.raises(DataError, match=r"no partition 5.*--lake-sql.*label_delay"):
         score_partition(served, "5", str(tmp_path / "out"), lake_sql="SELECT * FROM {lake} WHERE day < 4", spark=spark)
+
+
+@pytest.mark.parametrize("file_format", ["parquet", "csv"])
+def test_a_scored_partition_needs_the_features_in_each_file(spark, tmp_path, monkeypatch, file_format):
+    monkeypatch.setattr("sparkdl.data.spark.scored_files.MAX_FOOTERS", 1)
+    rows = pd.DataFrame({"x": np.arange(40) + 0.5, "y": np.arange(40) / 7})
+    (folder := tmp_path / "lake/day=1").mkdir(parents=True)
+    for name, part in {"a": rows, "b": rows.rename(columns={"x": "x_cm"}), "c": rows}.items():
+        getattr(part, f"to_{file_format}")(folder / f"{name}.{file_format}", index=False)
+    sections = write_days(tmp_path, {})
+    sections["lake"]["format"] = file_format
+    add_version(from_dict(sections), fit(rows, "mlp", sections["data"], epochs=1, workers=1), spark=spark)
+    with pytest.raises(DataError, match=rf"day=1/b\.{file_format} has no column 'x'"):
+        score_partition(ServedModel(Registry.at(tmp_path / "registry", "m")), "1", str(tmp_path / "out"), spark=spark)
+    assert not (tmp_path / "out").exists()
 
 
 def test_stream_is_refused_with_a_pointer_to_retraining(spark, tmp_path):

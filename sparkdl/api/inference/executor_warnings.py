@@ -1,31 +1,32 @@
-"""What the driver learns about the values that Spark scores: it checks the first rows, and logs the tasks' warnings."""
+"""What the driver learns about the values that Spark scores: it checks some rows, and logs the tasks' warnings."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from urllib.parse import unquote
 
 import pyarrow.compute as pc
 from pyspark import Accumulator, AccumulatorParam, TaskContext
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl.data import DataInfo
-from sparkdl.data.io.scored_inputs import LenientColumns
+from sparkdl.data.io.scored_inputs import ONE_FILE, LenientColumns, UnreadableInputError
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.location import to_display_path
+from sparkdl.data.spark.scored_files import find_file_column, require_features_in_query
 from sparkdl.data.stats import dataset
 from sparkdl.data.tabular import records, warnings
-from sparkdl.spark.errors import SPARK_ERRORS
+from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.tasks.groups import collect
 
 log = logging.getLogger(__name__)
 
 CHECKED_ROWS = 100_000
+CHECKED_HISTORIES = 2000  # rows with events
 FILE = "__sparkdl_file"
 RELAYED = (dataset.__name__, records.__name__, warnings.__name__)
 Messages = dict[str, str]  # the first message of each template and column
@@ -48,38 +49,46 @@ def create_relay(spark: SparkSession) -> Accumulator[Messages] | None:
     return None if is_connect_session(spark) else spark.sparkContext.accumulator({}, _FirstMessages())
 
 
-def check_first_rows(df: DataFrame, info: DataInfo) -> bool:
-    """Raise DataError if a feature is mostly unreadable in the first rows of `df`, or in one of their files.
+def check_dataframe(df: DataFrame, info: DataInfo, *, reads_all: bool = False) -> bool:
+    """Raise DataError if a file of `df` lacks a feature, or if a feature is often unreadable in `df` or in a file.
 
-    On Spark Connect, whose executors can relay nothing, also log the unreadable values.
+    The values of a large input are judged by its first rows. Those may be sorted, so a sample of all rows decides if
+    they look unreadable, and always with `reads_all`. On Spark Connect, whose executors can relay nothing, the
+    unreadable values are also logged.
 
     Returns:
         Whether no unchecked rows remain.
     """
-    strings = {name for name, kind in df.dtypes if kind == "string"}
+    require_features_in_query(df, info, reads_all=reads_all)
     lenient = LenientColumns.of(info)
-    columns = [column for column in lenient.columns if column.name in strings]
+    types = dict(df.dtypes)
+    columns = [column for column in lenient.columns if _holds_strings(types, column)]
     if not columns or df.isStreaming:
         return not columns
-    selected = [quote_column(column.name) for column in columns]
-    rows = collect(df.select(*selected, _find_file_column(df).alias(FILE)).limit(CHECKED_ROWS))
-    for path in pc.unique(rows[FILE]).drop_null().to_pylist():
-        in_file = rows.filter(pc.equal(rows[FILE], path))
-        list(lenient.check(in_file.to_batches(), str(redact(unquote(path)))))
-    is_complete = len(rows) < CHECKED_ROWS
-    list(lenient.check(rows.to_batches(), "the input" if is_complete else "the first rows"))
-    for column in columns if is_connect_session(df.sparkSession) else ():
+    limit = CHECKED_HISTORIES if any(column.origin for column in columns) else CHECKED_ROWS
+    names = map(quote_column, dict.fromkeys(column.origin or column.name for column in columns))
+    selected = df.select(*names, find_file_column(df, F.lit(None).cast("string")).alias(FILE))
+    rows = collect(selected.limit(limit))
+    for uri in pc.unique(rows[FILE]).drop_null().to_pylist():
+        list(lenient.check(rows.filter(pc.equal(rows[FILE], uri)).to_batches(), to_display_path(uri), ONE_FILE))
+    for column in (each for each in columns if not each.origin and is_connect_session(df.sparkSession)):
         records.read_leniently(column, rows[column.name].combine_chunks(), info.spec.missing, None)
-    return is_complete
+    if len(rows) < limit:
+        list(lenient.check(rows.to_batches()))
+        return True
+    if not reads_all:
+        with suppress(UnreadableInputError):
+            list(lenient.check(rows.to_batches()))
+            return False
+    sample = collect(selected.sample(fraction=limit / max(df.count(), limit), seed=0))
+    list(lenient.check(sample.to_batches(), "a sample of the input"))
+    return False
 
 
-def _find_file_column(df: DataFrame) -> Column:
-    """Return each row's file if the query reads rows straight from files, and otherwise null."""
-    with suppress(*SPARK_ERRORS):
-        path = df.metadataColumn("_metadata")["file_path"]
-        if df.select(path).columns:
-            return path
-    return F.lit(None).cast("string")
+def _holds_strings(types: Mapping[str, str], column: TableColumn) -> bool:
+    """Return whether a column, or a field of the events in its origin, holds strings. `types` are Spark's `dtypes`."""
+    kind = types.get(column.origin or column.name, "").lower()
+    return f"{column.name.rpartition('.')[2].lower()}:string" in kind if column.origin else kind == "string"
 
 
 @contextmanager

@@ -240,7 +240,7 @@ class RawColumnValueEncoder:
         if len(rows) > MAX_UNREADABLE and self._is_lenient:
             texts = (row for value, row in zip(values, rows, strict=True) if isinstance(value, str))
             if sum(list(row) == self._encoded_null for row in texts) > MAX_UNREADABLE:
-                raise ValueError("The column may be mostly unreadable.")
+                raise ValueError("The column may have too many unreadable values.")
         return rows
 
     @cached_property

@@ -20,7 +20,7 @@ from pyspark.sql import types as T
 from sparkdl._base.device_jobs import fix_weights
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
-from sparkdl.api.inference.executor_warnings import check_first_rows, create_relay, relay_warnings
+from sparkdl.api.inference.executor_warnings import check_dataframe, create_relay, relay_warnings
 from sparkdl.api.inference.placement import adapt_cost
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.api.inference.small_files import find_row_limit
@@ -96,7 +96,7 @@ def transform(
     scorer.data.match_training_column_types(resolve_dataframe_storage(as_trained, spec))
     if not outputs:
         return df
-    is_checked = check_first_rows(as_trained, scorer.data)
+    is_checked = check_dataframe(as_trained, scorer.data)
     scorer = scorer.place(as_trained)
     is_on_cpu = scorer.model.device == "cpu"
     inputs = df.columns
@@ -194,7 +194,7 @@ def create_scoring_udf(
     """Broadcast the model and create a UDF that returns a struct of the scorer's columns, or only `output`.
 
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns. A small job uses NumPy.
-    Unless the driver has checked all rows, each task refuses rows that are mostly unreadable.
+    Unless the driver has checked all rows, each task refuses its rows if many are unreadable.
     """
     model, params = fuse_for_inference(scorer.model, scorer.params)
     broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data), owner=scorer.params)

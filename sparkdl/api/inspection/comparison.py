@@ -16,6 +16,7 @@ from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.api.inspection.evaluate import MAX_UNSEEN_CLASSES, drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
 from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.sources import check_scored_rows
 from sparkdl.dashboard.card import render_comparison
 from sparkdl.data.labels import drop_spellings
 from sparkdl.data.source.frames import convert_frame
@@ -187,6 +188,8 @@ def _read_examples(models: Sequence[TrainedModel], data: Any) -> Any:
     first = models[0]
     examples = first.bound_task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
     rows = open_source(examples).read_for([model.data for model in models])
+    for model in models:
+        check_scored_rows(open_source(rows), model.data)
     return functools.reduce(drop_null_rows, (model.scorer for model in models), rows)
 
 

@@ -16,7 +16,7 @@ from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.inference.small_files import find_row_limit
-from sparkdl.api.sources import materialize_shards
+from sparkdl.api.sources import check_scored_rows, materialize_shards
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.load import convert_argument_to_config
@@ -108,6 +108,7 @@ def _sum_over_examples(
     if scorer.model.loss.compared_rows:
         workers = 1  # the boundaries of further shards would change which rows are compared
     source = open_source(data)
+    check_scored_rows(source, info)
     workers = workers or source.count_evaluation_tasks(info, scorer.model.net.estimate_cost(scorer.model.in_shape).work)
     labels = info.labels and replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = len(info.classes)

@@ -34,7 +34,7 @@ from sparkdl.data.io.decoding import decode_document
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
-from sparkdl.data.io.scored_inputs import LenientColumns, require_features_in_files
+from sparkdl.data.io.scored_inputs import ONE_FILE, LenientColumns, require_features_in_files
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, merge_metadata
@@ -165,8 +165,10 @@ class FileDataset:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
-        batches = chain.from_iterable(self._lenient.check(self._read_file(f), f.name) for f in self._files)
-        return self._lenient.check(batches, "the files") if len(self._files) > 1 else batches
+        if len(self._files) == 1:
+            return self._lenient.check(self._read_file(self._files[0]), self._files[0].name)
+        checked = (self._lenient.check(self._read_file(file), file.name, ONE_FILE) for file in self._files)
+        return self._lenient.check(chain.from_iterable(checked), "the files")
 
     def _read_file(self, file: DataFile) -> Iterator[pa.RecordBatch]:
         with _convert_io_errors_to_data_error(file.name):

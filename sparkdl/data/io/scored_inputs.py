@@ -6,10 +6,11 @@ whole input is refused instead.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -25,16 +26,20 @@ from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.event_fields import flatten_events, match_fields
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.records import is_lenient
+from sparkdl.data.tabular.string_columns import MAX_FREQUENT_WORDS, MAX_WORD_SHARE
 from sparkdl.errors import DataError
 
 MAX_UNREADABLE = 10  # values that are missing even if an input has no others
+CHANCE_MARGIN = 1.5  # times the root of a count: five standard deviations of the share that training accepts
+# The share of the rows that a few repeated words may fill. They may stand for missing values, which sorting gathers.
+WHOLE_INPUT, ONE_FILE, SPARK_PART = MAX_WORD_SHARE, 0.5, 1.0
 COUNTED_VALUES = 8192  # at once, because each call of a parser costs milliseconds
 PROBED_VALUES = 256  # of those, whose other values count as readable if all of these are
 DATED_PATH = re.compile(r"(?i)(?<![\da-z])(19|20)\d\d(\d\d){0,4}(?![\da-z])|(date|day|dt|week|month|year)=")
 
 
 class UnreadableInputError(DataError):
-    """Most values of a feature cannot be read. The fault is the input's, so skipping rows does not repair it."""
+    """Many values of a feature cannot be read. The fault is the input's, so skipping rows does not repair it."""
 
 
 class LenientColumns(NamedTuple):
@@ -58,17 +63,17 @@ class LenientColumns(NamedTuple):
         return cls(lenient, spec.missing)
 
     def check(
-        self, batches: Iterable[pa.RecordBatch], source: str = "the input", *, is_part: bool | None = None
+        self, batches: Iterable[pa.RecordBatch], source: str = "the input", scope: float | None = None
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the batches, and then raise UnreadableInputError if most strings of a feature could not be read.
+        """Yield the batches, and then raise UnreadableInputError if many strings of a feature could not be read.
 
         Args:
             batches: Rows to be scored.
             source: The name of the rows in the message.
-            is_part: Whether Spark has cut the rows from a larger input, as it has by default in a task. Equal values
-                may have been sorted into one part, so they then count once.
+            scope: What the rows are: `WHOLE_INPUT`, `ONE_FILE` of several, or a `SPARK_PART`. The default is the last
+                in a Spark task, and otherwise the first.
         """
-        is_part = is_in_task() if is_part is None else is_part
+        scope = scope or (SPARK_PART if is_in_task() else WHOLE_INPUT)
         present = Counter[str]()
         unreadable = {column.name: Counter[str]() for column in self.columns}
         rows = Counter[str]()  # or events
@@ -86,15 +91,13 @@ class LenientColumns(NamedTuple):
         for column, counts in zip(self.columns, unreadable.values(), strict=True):
             if pending[column.name] and rows[column.name] > MAX_UNREADABLE:
                 present[column.name] += self._count(column, pending[column.name], counts)
-            has_other_form = len(counts) > MAX_UNREADABLE and 2 * counts.total() > present[column.name]
-            # One repeated word may stand for a missing value, so it counts only if it fills most of the rows.
-            if has_other_form or (not is_part and counts.total() > max(MAX_UNREADABLE, rows[column.name] / 2)):
+            if _are_too_many(counts, present[column.name], rows[column.name], scope):
                 unit = getattr(column.kind, "unit", "")
                 form = f"in the unit {unit!r}" if unit else "as in the training data"
                 raise UnreadableInputError(
-                    f"Most values of a feature must be readable, but column {column.name!r} of {source} is unreadable "
-                    f"in {counts.total():,} of {rows[column.name]:,} {'events' if column.origin else 'rows'}, such as "
-                    f"{next(iter(counts))[:40]!r}. Write the values {form}, or replace them by nulls."
+                    f"Only a few values of a feature may be unreadable, but column {column.name!r} of {source} is "
+                    f"unreadable in {counts.total():,} of {rows[column.name]:,} {'events' if column.origin else 'rows'}"
+                    f", such as {next(iter(counts))[:40]!r}. Write the values {form}, or replace them by nulls."
                 )
 
     def _count(self, column: TableColumn, parts: list[pa.Array], unreadable: Counter[str]) -> int:
@@ -115,6 +118,18 @@ class LenientColumns(NamedTuple):
         return len(texts)
 
 
+def _are_too_many(unreadable: Counter[str], values: int, rows: int, scope: float) -> bool:
+    """Return whether the unreadable strings exceed the share that training accepts, by more than chance explains.
+
+    Varied strings, such as amounts in another unit, are compared with the `values` that are not missing. A few repeated
+    words are compared with the share `scope` of the `rows`.
+    """
+    numbers = [text for text in unreadable if re.search(r"\d", text)]
+    are_varied = len(unreadable) > MAX_UNREADABLE or len(numbers) > MAX_FREQUENT_WORDS
+    share, total = (MAX_WORD_SHARE, values) if are_varied else (scope, rows)
+    return unreadable.total() > max(MAX_UNREADABLE, share * total + CHANCE_MARGIN * math.sqrt(total))
+
+
 def _select_values(rows: pa.RecordBatch, column: TableColumn) -> pa.Array:
     """Return the values of a column, or of a field in the events of its origin, or nulls if there is none."""
     name = column.origin or column.name
@@ -127,33 +142,56 @@ def _select_values(rows: pa.RecordBatch, column: TableColumn) -> pa.Array:
 
 
 def require_features_in_files(
-    columns: Mapping[str, tuple[str, ...]], info: DataInfo, *, omits_nulls: bool = False
+    columns: Mapping[str, tuple[str, ...]],
+    info: DataInfo,
+    *,
+    omits_nulls: bool = False,
+    is_read_without: Callable[[str, str], bool] = lambda path, feature: True,
 ) -> None:
     """Raise DataError if some files lack a feature that others have, unless the feature was added after them.
 
     Args:
         columns: The column names of each file, by its path.
         info: The description of the model's training data.
-        omits_nulls: Whether the format may leave out a column without values, as JSON does.
+        omits_nulls: Whether the format may leave out a column without values, as JSON does. A file is then refused only
+            if it seems to have the feature under another name.
+        is_read_without: Confirms that rows of a file are scored without a feature. A query may skip or repair them.
     """
     paths = sorted((path for path in columns if columns[path]), key=_split_numbers)
     folder = os.path.dirname(os.path.commonprefix(paths))  # noqa: RUF071, since commonpath would alter URLs
     headers = set(columns.values())  # of which thousands of files have only a few
+    known = select_sources({name for names in headers for name in names}, info.evaluation_spec.required_columns)
     for feature in info.scoring_spec.required_columns if len(headers) > 1 else ():
         complete = {names for names in headers if select_sources(names, [feature])}
         has_feature = [columns[path] in complete for path in paths]
-        usual = {name.lower() for names in complete for name in names}
-        for i, path in enumerate(paths) if usual else ():
+        usual = {name.lower() for names in (*complete, known) for name in names}
+        for i, path in enumerate(paths) if complete else ():
             if has_feature[i]:
                 continue
             others = [name for name in columns[path] if name.lower() not in usual]
+            others = select_similar(others, feature) if omits_nulls else others
             is_older = i < has_feature.index(True) and DATED_PATH.search(path, len(folder))
-            if others or not (is_older or omits_nulls):
+            if (others or not (is_older or omits_nulls)) and is_read_without(path, feature):
                 found = f" It has {others[0]!r}, which the other files lack." if others else ""
                 raise DataError(
                     f"Each file must have the model's features, but {path} has no column {feature!r}.{found} Rename "
                     "or add the column, with nulls if its values are unknown."
                 )
+
+
+def select_similar(names: Iterable[str], feature: str) -> list[str]:
+    """Return the names that have a feature's words with some added or dropped, or with another unit at the end.
+
+    For example, "weightKg", "net_weight_kg", "weight" and "weight_lb" resemble "weight_kg", unlike "height_kg".
+    """
+    own = _list_words(feature)
+    return [name for name in names if own <= _list_words(name) or _list_words(name) <= own]
+
+
+def _list_words(name: str) -> set[str]:
+    """Return the words of a name in lower case, without a last one that is as short as a unit."""
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])|[\W_]+", " ", name).lower().strip()
+    return set(re.sub(r"(?<=\w{4}) [a-z]{2,3}$", "", spaced).split(" "))
 
 
 def _split_numbers(path: str) -> list[str | int]:

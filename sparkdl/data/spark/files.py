@@ -49,7 +49,7 @@ from sparkdl.data.io.options import (
     select_options_saved_with_model,
     split_sheet_option,
 )
-from sparkdl.data.io.scored_inputs import LenientColumns, require_features_in_files
+from sparkdl.data.io.scored_inputs import ONE_FILE, SPARK_PART, LenientColumns, require_features_in_files
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.text_table import (
     CsvJsonReader,
@@ -66,15 +66,17 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
 from sparkdl.data.spark.hadoop_fs import anchor_local_path
 from sparkdl.data.spark.image_files import read_folder, resolve_path_columns
-from sparkdl.data.spark.location import escape_glob, find_catalog_table, is_in_catalog_namespace, locate
-from sparkdl.data.spark.native_csv import read_with_spark_parser
-from sparkdl.data.spark.parquet_types import (
-    check_integer_units,
-    is_rejected_type_error,
-    list_file_headers,
-    require_stored_values,
+from sparkdl.data.spark.location import (
+    escape_glob,
+    find_catalog_table,
+    is_in_catalog_namespace,
+    locate,
+    to_display_path,
 )
+from sparkdl.data.spark.native_csv import read_with_spark_parser
+from sparkdl.data.spark.parquet_types import check_integer_units, is_rejected_type_error, require_stored_values
 from sparkdl.data.spark.schema_merge import is_merge_error, read_merged
+from sparkdl.data.spark.scored_files import require_features_in_query
 from sparkdl.data.spark.tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tables.opening import COLUMNAR_FORMATS, find_table_source, is_table_name, reject_table_files
@@ -145,7 +147,8 @@ def read_files(
     replaces_input = _copies is not None and _copies.replaces_input
     # A CSV file that is scored in place is written with the settings that were detected.
     is_scored = spec is None and info is not None and not (replaces_input and _copies and _copies.format == "csv")
-    scored_by = info if spec is None and isinstance(path, str | os.PathLike) else None
+    # A lake lists its files. Unless predictions are written for them, its own checks report their problems.
+    scored_by = info if spec is None and (_copies or isinstance(path, str | os.PathLike)) else None
     label = None if spec is None else spec.label_name
     request: dict[str, Any] = {
         "spec": spec,
@@ -197,7 +200,7 @@ def read_files(
             if file_format == "parquet":
                 _check_integer_units(rows, spec, info)
                 if scored_by is not None:
-                    require_features_in_files(list_file_headers(rows, scored_by.spec.features), scored_by)
+                    require_features_in_query(rows, scored_by, reads_all=True)
             if _copies is not None and replaces_input:
                 _copies.require_column_types(file_format)
                 if file_format == "parquet":
@@ -218,9 +221,9 @@ def read_files(
             rows = read_with_spark_parser(spark, paths, reader, listing)
             choices = SavedReaderSettings(select_options_saved_with_model(reader.all_options), {"format": file_format})
         else:
-            report_skipped_backups(name, [_to_display_path(uri) for uri in backups], len(uris))
+            report_skipped_backups(name, [to_display_path(uri) for uri in backups], len(uris))
             rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups, scored_by)
-            if "writer" in choices.detected and has_byte_order_mark(_to_display_path(min(uris))):
+            if "writer" in choices.detected and has_byte_order_mark(to_display_path(min(uris))):
                 choices.detected["writer"]["byteOrderMark"] = True
     except SPARK_ERRORS as error:
         if file_format == "avro" and "Failed to find" in str(error):
@@ -382,7 +385,7 @@ def _reject_backup_files(backup_uris: Sequence[str], reader_name: str) -> None:
     """Raise DataError if there are backup files, because Spark's built-in readers cannot skip them."""
     if backup_uris:
         raise DataError(
-            f"{_to_display_path(min(backup_uris))} is a backup or temporary file, which Spark's {reader_name} would "
+            f"{to_display_path(min(backup_uris))} is a backup or temporary file, which Spark's {reader_name} would "
             "read as data. Remove the file, or set the reader option pathGlobFilter."
         )
 
@@ -420,7 +423,7 @@ def _parse_csv_or_json_lines(
         selected = selected.coalesce(1) if is_small else selected
         task = partial(_infer_types_of_file_splits, reader, layouts or {})
         for uri, result in selected.mapInArrow(task, "uri string, result string").collect():
-            uris[_to_display_path(uri)] = uri
+            uris[to_display_path(uri)] = uri
             yield _scan_result_from_json(result)
 
     with watch_jobs(source.sparkSession, "scan the files"):
@@ -459,16 +462,11 @@ def _filter_lines_by_file(
     return parts[0] if len(parts) == 1 else parts[0].unionAll(parts[1])
 
 
-def _to_display_path(uri: str) -> str:
-    path = unquote(uri)
-    return "/" + path.removeprefix("file:").lstrip("/") if path.startswith("file:") else str(redact(path))
-
-
 def _group_lines_by_file_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, FileSplit]]:
     """Group a Spark task's text lines by input split (a byte range of a file), yielding (URI, split)."""
     for (uri, code), runs in groupby(_join_lines_per_file_split(batches), key=lambda run: run[:2]):
         blocks = _regroup_into_fixed_size_blocks(run[2] for run in runs)
-        yield uri, FileSplit(_to_display_path(uri), blocks, at_start=code < 2, at_end=bool(code % 2))
+        yield uri, FileSplit(to_display_path(uri), blocks, at_start=code < 2, at_end=bool(code % 2))
 
 
 def _join_lines_per_file_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:
@@ -524,8 +522,8 @@ def _parse_file_splits(
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     for _, split in _group_lines_by_file_split(batches):
-        is_whole = split.at_start and split.at_end
-        for batch in lenient.check(dataset.read(split, schema.names), split.path, is_part=not is_whole):
+        scope = ONE_FILE if split.at_start and split.at_end else SPARK_PART
+        for batch in lenient.check(dataset.read(split, schema.names), split.path, scope):
             yield cast_batch_to_schema(batch, schema, partition_values[split.path], split.path)
 
 

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
+from sparkdl._base.credentials import redact
 from sparkdl._base.spark_settings import read_setting
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.data.tables.opening import is_table_name, open_storage_from_options
@@ -78,3 +79,9 @@ def _list_folder_on_server(spark: SparkSession, folder: str) -> list[str]:
     except PySparkException as e:
         raise (FileNotFoundError if "PATH_NOT_FOUND" in str(e) else OSError)(folder) from e
     return [unquote(posixpath.basename(uri)) for uri in uris]
+
+
+def to_display_path(uri: str) -> str:
+    """Convert a file's URI from Spark to the path that messages show. Spark's spellings of one URI give one path."""
+    path = unquote(uri)
+    return "/" + path.removeprefix("file:").lstrip("/") if path.startswith("file:") else str(redact(path))

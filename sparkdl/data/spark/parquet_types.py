@@ -31,14 +31,13 @@ from sparkdl.data.io.copies import build_loss_error
 from sparkdl.data.io.periods import get_period
 from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, select_own_metadata
 from sparkdl.data.io.warnings import get_reader_logger
-from sparkdl.data.names import select_fields, select_sources
+from sparkdl.data.names import select_fields
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import EPOCH, quote_column, quote_name
-from sparkdl.data.spark.location import escape_glob
+from sparkdl.data.spark.location import escape_glob, to_display_path
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.spark.jobs import is_connect_session
-from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.hadoop_files import HadoopFiles
 
 log = get_reader_logger(__name__)
@@ -101,11 +100,10 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
     """
 
     def list_units(files: Sequence[str]) -> Iterator[tuple[str, str, str]]:
-        for path, footer in _read_footers(spark, files):
-            with suppress(OSError, pa.ArrowException):  # left to Spark
-                schema = select_fields(pq.read_schema(pa.BufferReader(MAGIC + footer)), trained)
-                units = ((f.name, f.type.unit if pa.types.is_duration(f.type) else get_period(f)) for f in schema)
-                yield from ((path, name, unit) for name, unit in units if unit)
+        for path, schema in _read_schemas(spark, files):
+            for field in select_fields(schema, trained):
+                if unit := field.type.unit if pa.types.is_duration(field.type) else get_period(field):
+                    yield path, field.name, unit
 
     known = {name: (unit, "the training data or data.columns") for name, unit in trained.items() if unit}
     for path, name, unit in list_units(paths if any(list_units(sorted({*paths[:1], *paths[-1:]}))) else ()):
@@ -118,23 +116,10 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
             )
 
 
-def list_file_headers(rows: DataFrame, names: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """Return the column names of each Parquet file by its path, or {} if no file can lack one of `names`.
-
-    Footers are read one by one, so a job first looks for a file in which such a column has no value.
-    """
-    present = select_sources(rows.columns, names)
-    if len(rows.inputFiles()) < 2 or not present:
-        return {}
-    counts = [F.sign(F.count(quote_column(name))) for name in present]
-    with watch_jobs(rows.sparkSession, "check the files"):
-        files = rows.groupBy(F.input_file_name().alias("uri")).agg(F.array(*counts).alias("filled")).collect()
-    if all(all(filled) for _, filled in files):
-        return {}
-    paths = sorted(escape_glob(unquote(uri)) for uri, _ in files)
-    footers = _read_footers(rows.sparkSession, paths)
-    schemas = ((path, pq.read_schema(pa.BufferReader(MAGIC + footer))) for path, footer in footers if footer)
-    return {str(redact(_unescape_glob(path))): tuple(schema.names) for path, schema in schemas}
+def list_file_headers(spark: SparkSession, uris: Iterable[str]) -> dict[str, tuple[str, ...]]:
+    """Return the column names of Parquet files by the paths that messages show."""
+    paths = {escape_glob(unquote(uri)): to_display_path(uri) for uri in uris}
+    return {paths[path]: tuple(schema.names) for path, schema in _read_schemas(spark, list(paths))}
 
 
 def require_stored_values(rows: DataFrame) -> None:
@@ -187,9 +172,7 @@ def read_footer_schema(df: DataFrame, name: str) -> pa.Schema:
     sources = re.findall(rf"(\S+) AS {re.escape(name)}#", plan.text)
     is_stored = all(re.fullmatch(rf"\[?{re.escape(name)}#\d+", source) for source in sources)
     paths = sorted(escape_glob(unquote(url)) for url in plan.files if is_stored and url.endswith(".parquet"))
-    for _, footer in _read_footers(df.sparkSession, paths[:1]) if paths else ():
-        return pq.read_schema(pa.BufferReader(MAGIC + footer))
-    return pa.schema([])
+    return next((schema for _, schema in _read_schemas(df.sparkSession, paths[:1])), pa.schema([]))
 
 
 def skip_unreadable_columns(schemas: Sequence[T.StructType], required: Collection[str]) -> list[T.StructType]:
@@ -299,6 +282,13 @@ def _convert_nanoseconds(column: Column, stored: Any, final: T.DataType) -> Colu
         return F.timestamp_micros(microseconds)
     # A cast from an instant would apply the session's time zone.
     return F.expr(EPOCH) + F.expr(MICROSECOND) * microseconds
+
+
+def _read_schemas(spark: SparkSession, paths: Sequence[str]) -> Iterator[tuple[str, pa.Schema]]:
+    """Yield each file's path and schema. Corrupt files are left out, because Spark reports them."""
+    for path, footer in _read_footers(spark, paths) if paths else ():
+        with suppress(OSError, pa.ArrowException):
+            yield path, pq.read_schema(pa.BufferReader(MAGIC + footer))
 
 
 def _read_footers(spark: SparkSession, paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
