@@ -22,6 +22,7 @@ from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.model import TrainedModel
+from sparkdl.data import Categories
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, InvalidRowError, MissingDependencyError, SparkdlError
@@ -30,6 +31,7 @@ from sparkdl.serve.protocol import Query, Row
 from sparkdl.serve.rows import (
     add_rows_with_other_fields,
     align_events,
+    align_items,
     require_fields,
     score_readable_rows,
     to_text,
@@ -187,8 +189,9 @@ class LoadedModel:
         rows = self._match_names(rows)
         if not self._allows_omitted:
             require_fields(rows, self.columns)
-        for name, kind in self.model.data.spec.columns.items():
+        for name, kind in self.model.data.scoring_spec.columns.items():
             rows = align_events(rows, name, kind.fields, self._allows_omitted) if kind.fields else rows
+            rows = align_items(rows, name) if isinstance(kind, Categories) else rows
         nulls = dict.fromkeys(self.columns)
         return [nulls | row for row in rows]
 

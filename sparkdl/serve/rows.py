@@ -38,15 +38,25 @@ def align_events(rows: list[Row], column: str, fields: Sequence[str], allows_omi
     Raises:
         DataError: If every event omits a field, unless `allows_omitted`.
     """
-    histories: list[list[Any]] = [row[column] if isinstance(row.get(column), list) else [] for row in rows]
-    events = [match_row(event, fields) for history in histories for event in history if isinstance(event, dict)]
+    events = [match_row(event, fields) for row in rows for event in _list_items(row, column) if isinstance(event, dict)]
     if events and not allows_omitted and (absent := [name for name in fields if not any(name in e for e in events)]):
         raise DataError(f"All events in column {column!r} omit the field {absent[0]!r}. Add it. {NULL_REMEDY}")
     aligned = iter(unify_types([{name: event.get(name) for name in fields} for event in events], fields))
-    return [
-        row | {column: [next(aligned) if isinstance(event, dict) else event for event in history]} if history else row
-        for row, history in zip(rows, histories, strict=True)
-    ]
+    return _map_items(rows, column, lambda event: next(aligned) if isinstance(event, dict) else event)
+
+
+def align_items(rows: list[Row], column: str) -> list[Row]:
+    """Give the scalars in all lists of a column one type, as `unify_types` does for a column of scalars."""
+    aligned = iter(unify_types([{column: item} for row in rows for item in _list_items(row, column)], [column]))
+    return _map_items(rows, column, lambda _: next(aligned)[column])
+
+
+def _list_items(row: Row, column: str) -> list[Any]:
+    return items if isinstance(items := row.get(column), list) else []
+
+
+def _map_items(rows: list[Row], column: str, convert: Callable[[Any], Any]) -> list[Row]:
+    return [row | {column: list(map(convert, row[column]))} if _list_items(row, column) else row for row in rows]
 
 
 def add_rows_with_other_fields(sample: list[Row], rows: list[Row]) -> list[Row]:
@@ -102,14 +112,16 @@ def score_readable_rows[T](
     """
     pending = deque([list(range(len(rows)))])
     results = []
+    doubtful: list[int] = []
     splits = 0
     while pending:
         part = pending.popleft()
         try:
             results.append((part, score([rows[i] for i in part])))
             continue
-        except UnreadableInputError:  # whose parts would pass as a few odd values
-            raise
+        except UnreadableInputError:  # only all valid rows together show whether such values are too many
+            doubtful += part
+            continue
         except DataError:
             by_types = defaultdict(list)
         for i in part:
@@ -120,7 +132,8 @@ def score_readable_rows[T](
             splits += 1
         if middle := len(groups) // 2:
             pending += ([i for group in half for i in group] for half in (groups[:middle], groups[middle:]))
-    return results
+    valid = sorted([*doubtful, *(i for part, _ in results for i in part)])
+    return [(valid, score([rows[i] for i in valid]))] if doubtful else results
 
 
 def _describe_type(value: Any, depth: int = 4) -> Hashable:

@@ -134,6 +134,21 @@ def test_the_server_refuses_a_large_share(model, skips):
     served = LoadedModel("1", model.with_invalid_rows_allowed() if skips else model)
     with pytest.raises(DataError, match="96 of 240 rows"):
         served.predict(Query(MIXED.to_dict("records"), {}))
+    if skips:  # the invalid row makes the server score the rows without an age on their own
+        rows = [*POUNDS[:12].assign(age=None).to_dict("records"), *ROWS.to_dict("records")]
+        found = served.predict(Query([*rows, rows[-1] | {"age": [1]}], {}))
+        np.testing.assert_allclose(found.ravel(), [*model.predict(rows).ravel(), np.nan], atol=1e-5)
+
+
+def test_the_server_reads_lists_that_mix_types():
+    pytest.importorskip("starlette")
+    from sparkdl.serve.models import LoadedModel
+    from sparkdl.serve.protocol import Query
+
+    rows = ROWS[["y"]].assign(tags=[[str(n % 3), "a"] for n in N])
+    model = sparkdl.fit(rows, {"name": "tabular", "bags": 1, "hidden": 4}, label="y", epochs=1, workers=1)
+    found = LoadedModel("1", model).predict(Query([{"tags": ["0", "a"]}, {"tags": [1, "a"]}], {}))
+    np.testing.assert_allclose(found, model.predict(rows[:2]), atol=1e-5)
 
 
 def test_markers_of_the_training_rows_are_missing_in_any_share(tmp_path):
