@@ -247,11 +247,10 @@ def spoil(place):
     for i, row in enumerate(rows[::3]):
         holders = dict(zip(PLACES, (row, row["member"], row["history"][0]), strict=True))
         holders[place]["weight"] = f"{i} lb"
-            f"{i} lb"
-        )
     return rows
 
 
+@pytest.mark.quick_sample
 @pytest.mark.parametrize("place", PLACES)
 def test_every_way_to_score_refuses_unreadable_values_in_each_place(place, tmp_path_factory):
     model, rows = fit_features(0), spoil(place)
