@@ -25,6 +25,18 @@ def build_conflict(subject: str, change: str) -> ConflictError:
     return ConflictError(f"Another writer changed {redact(subject)} while this job ran: {change}. Run the job again.")
 
 
+def pin_listing(subject: str, list_files: Callable[[], Mapping[str, object]]) -> Callable[[], None]:
+    """List files, and return a function that checks that they are unchanged. Each check also pins the added files."""
+    pinned = dict(list_files())
+
+    def verify() -> None:
+        current = list_files()
+        require_unchanged(subject, pinned, current, allow_added=True)
+        pinned.update(current)
+
+    return verify
+
+
 def require_unchanged(
     subject: str, pinned: Mapping[str, object], current: Mapping[str, object], *, allow_added: bool = False
 ) -> None:

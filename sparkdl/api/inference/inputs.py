@@ -55,7 +55,8 @@ PATH_LIKE = re.compile(r"[^?!,]*\w\.(cvs|data?|tab|pkl|pickle|sav|dta|db|sqlite|
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
     """Convert the input of `predict` to Arrow batches if it has named columns, and otherwise to a NumPy array."""
-    if type(x) is np.ndarray and x.dtype.kind == "f" and x.shape[1:] == info.shape and _takes_plain_arrays(info):
+    takes_plain_arrays = not isinstance(info.shape, Inputs) and info.spec.crop_fraction is None
+    if type(x) is np.ndarray and x.dtype.kind == "f" and x.shape[1:] == info.shape and takes_plain_arrays:
         return x
     if is_rdd(x):
         raise ConfigError("predict runs in this process and cannot read an RDD. Call transform(rdd) instead.")
@@ -98,10 +99,6 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     if not (crop := build_crop_matrices(info)):
         return array
     return np.asarray(np.einsum("ih,jw,nhwc->nijc", *crop, _reshape_samples(array, info.shape), optimize=True))
-
-
-def _takes_plain_arrays(info: DataInfo) -> bool:
-    return not isinstance(info.shape, Inputs) and info.spec.crop_fraction is None
 
 
 def build_crop_matrices(info: DataInfo) -> list[Array]:

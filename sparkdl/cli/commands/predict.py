@@ -63,6 +63,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 UNSEEN_COLUMN = "__sparkdl_unseen"
+UNSEEN_WARNING = "column %r: %.3g%% of rows have a category that was not seen in training, or too rarely"
 INCREMENTAL_OPTIONS = ("readchangefeed", "start-snapshot-id")
 # With any other suffix, an existing table or Parquet folder keeps its format.
 ORIGINAL_SUFFIXES = (".csv", ".parquet", ".jsonl")
@@ -211,12 +212,7 @@ def _score_rows(
         unseen = _score_on_spark(args, model, spark or start_session("sparkdl predict", args.master))
     for column, fraction in unseen.items():
         if fraction:
-            inform(
-                log,
-                "column %r: %.3g%% of rows have a category that was not seen in training, or too rarely",
-                column,
-                100 * fraction,
-            )
+            inform(log, UNSEEN_WARNING, column, 100 * fraction)
 
 
 def _choose_output(args: argparse.Namespace, spark: SparkSession | None = None) -> PredictionOutputOptions:

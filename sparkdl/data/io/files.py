@@ -165,10 +165,9 @@ class FileDataset:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
-        if len(self._files) == 1:
-            return self._lenient.check(self._read_file(self._files[0]), self._files[0].name)
-        checked = (self._lenient.check(self._read_file(file), file.name, ONE_FILE) for file in self._files)
-        return self._lenient.check(chain.from_iterable(checked), "the files")
+        scope = ONE_FILE if len(self._files) > 1 else None
+        batches = chain.from_iterable(self._lenient.check(self._read_file(f), f.name, scope) for f in self._files)
+        return self._lenient.check(batches, "the files") if scope else batches
 
     def _read_file(self, file: DataFile) -> Iterator[pa.RecordBatch]:
         with _convert_io_errors_to_data_error(file.name):

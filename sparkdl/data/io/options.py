@@ -221,6 +221,11 @@ def select_options_saved_with_model(options: Mapping[str, Any]) -> dict[str, Any
     }
 
 
+def is_data_file(path: str) -> bool:
+    """Return whether readers take a file for data, unlike a README or a backup."""
+    return not (re.fullmatch(NEVER_DATA, path.rpartition("/")[2]) or is_backup_file(path))
+
+
 def is_backup_file(path: str) -> bool:
     """Return whether a file is named like a backup or temporary file, such as `a.csv.bak` or `a.csv~`."""
     return BACKUP_NAME.fullmatch(path.rpartition("/")[2]) is not None

@@ -19,14 +19,10 @@ def create_udf(function: BatchFunction, return_type: T.DataType, *, name: str = 
     """
 
     def predict(batches: Iterator[Any]) -> Iterator[pa.Array]:
-        return function(map(_wrap_single_argument_in_tuple, batches))
+        return function(each if isinstance(each, tuple) else (each,) for each in batches)
 
     predict.__name__ = name
     # Spark infers the kind of UDF from the annotations.
     predict.__annotations__ = {"batches": Iterator[pa.Array], "return": Iterator[pa.Array]}
     functions: Any = F
     return functions.arrow_udf(predict, return_type)
-
-
-def _wrap_single_argument_in_tuple(arguments: Any) -> tuple[Any, ...]:
-    return arguments if isinstance(arguments, tuple) else (arguments,)

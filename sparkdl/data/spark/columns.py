@@ -79,9 +79,8 @@ def select_columns_as_arrays(df: DataFrame, names: Sequence[str]) -> tuple[DataF
 
     The results are named c0, c1, ...
     """
-    groups = _group_by_numeric_type(df, names)
-    quoted = [[quote_name(names[index]) for index in group] for group in groups]
-    return select_numbered(df, [group[0] if len(group) == 1 else F.array(*group) for group in quoted]), groups
+    columns, groups = combine_columns_into_arrays(df, names)
+    return select_numbered(df, columns), groups
 
 
 def to_arrow_field(field: StructField, zone: str) -> pa.Field:
@@ -104,26 +103,23 @@ def prepare_arrow_transfer(df: DataFrame, names: Sequence[str]) -> tuple[DataFra
     Return the new DataFrame and a function that restores the original columns from its Arrow batches.
     """
     columns, groups = select_columns_as_arrays(df, names)
-    return columns, partial(_split_array_columns_in_batches, tuple(names), groups)
+    restore = partial(split_arrays_into_columns, names=tuple(names), groups=groups)
+    return columns, partial(map, restore)
 
 
-def combine_columns_into_arrays(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
+def combine_columns_into_arrays(df: DataFrame, names: Sequence[str]) -> tuple[list[Column | str], Groups]:
     """Combine numeric columns of the same type into array columns, which Spark sends to Python faster.
 
-    Return the new columns and, for each new column, the positions in `names` of the columns that it contains.
+    Return the arrays and the quoted names of the other columns, and for each the positions in `names` that it holds.
     """
-    groups = _group_by_numeric_type(df, names)
-    quoted = [[quote_name(names[index]) for index in group] for group in groups]
-    return [F.col(group[0]) if len(group) == 1 else F.array(*group) for group in quoted], groups
-
-
-def _group_by_numeric_type(df: DataFrame, names: Sequence[str]) -> Groups:
     by_type: dict[DataType | int, list[int]] = {}
     for index, name in enumerate(names):
         kind = df.schema[name].dataType
         is_numeric = isinstance(kind, NumericType | BooleanType)
         by_type.setdefault(kind if is_numeric else index, []).append(index)
-    return tuple(map(tuple, by_type.values()))
+    groups = tuple(map(tuple, by_type.values()))
+    quoted = [[quote_name(names[index]) for index in group] for group in groups]
+    return [group[0] if len(group) == 1 else F.array(*group) for group in quoted], groups
 
 
 def split_arrays_into_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
@@ -137,12 +133,6 @@ def split_arrays_into_columns(batch: pa.RecordBatch, names: Sequence[str], group
         transposed = values.flatten().take(_transpose_indices(n, len(group)))
         columns |= {index: transposed.slice(j * n, n) for j, index in enumerate(group)}
     return pa.RecordBatch.from_arrays([columns[i] for i in range(len(names))], list(names))
-
-
-def _split_array_columns_in_batches(
-    names: Sequence[str], groups: Groups, batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    return (split_arrays_into_columns(batch, names, groups) for batch in batches)
 
 
 @lru_cache(maxsize=8)  # most batches have the same number of rows

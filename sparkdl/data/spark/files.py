@@ -190,7 +190,8 @@ def read_files(
                 settings = SavedReaderSettings({"encoding": options["encoding"]})
                 return _store_reader_options_in_metadata(found, settings, label)
         file_format = file_format or "parquet"
-        spark_options = {key: options[key] for key in options if key.lower() not in _list_own_options(file_format)}
+        own = [name.lower() for name in OPTION_FIELDS if file_format in TEXT_FORMATS]  # which sparkdl's parser applies
+        spark_options = {key: options[key] for key in options if key.lower() not in own}
         ignored = check_file_options(spark, file_format, spark_options)
         options = {key: options[key] for key in options if key not in ignored}
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
@@ -249,11 +250,6 @@ def _store_reader_options_in_metadata(
     carrier = label_column if label_column in df.columns else df.columns[-1]
     metadata = {CHOICES_KEY: json.dumps(settings)}
     return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
-
-
-def _list_own_options(file_format: str) -> list[str]:
-    """Return the options that sparkdl's own parser applies to a format, in lower case."""
-    return [name.lower() for name in OPTION_FIELDS] if file_format in TEXT_FORMATS else []
 
 
 def _read_if_table(

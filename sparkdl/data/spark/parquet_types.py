@@ -142,11 +142,8 @@ def require_stored_values(rows: DataFrame) -> None:
             if level and not is_row_number(level):
                 raise build_loss_error(f"the pandas RangeIndex {name!r}, which Spark cannot read")
         for field in schema:
-            if (
-                field.name.lower() not in columns
-                or get_period(field)
-                or re.search(r"(duration|time\d\d)\[", str(field.type))
-            ):
+            is_changed = get_period(field) or re.search(r"(duration|time\d\d)\[", str(field.type))
+            if is_changed or field.name.lower() not in columns:
                 raise build_loss_error(f"the type {field.type} of column {field.name!r}, which Spark cannot write")
         for i, leaf in enumerate(file.schema):
             if leaf.physical_type in ("FLOAT", "DOUBLE"):

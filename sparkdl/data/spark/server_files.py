@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import unquote
@@ -10,9 +9,9 @@ from urllib.parse import unquote
 from pyspark.errors import AnalysisException
 from pyspark.sql import SparkSession
 
-from sparkdl.data.io.options import NEVER_DATA, is_backup_file, is_file_listing_option
+from sparkdl.data.io.options import is_data_file, is_file_listing_option
 from sparkdl.data.spark.location import locate
-from sparkdl.storage.pinning import require_unchanged
+from sparkdl.storage.pinning import pin_listing
 
 
 def pin_input_on_server(spark: SparkSession, path: str, options: Mapping[str, Any]) -> Callable[[], None]:
@@ -30,17 +29,6 @@ def pin_input_on_server(spark: SparkSession, path: str, options: Mapping[str, An
             rows = files.selectExpr("path", "length", "unix_millis(modificationTime)").collect()
         except AnalysisException:  # the path is missing, which the reader reports
             return {}
-        return {uri: (size, time) for uri, size, time in rows if _is_data(unquote(uri.rpartition("/")[2]))}
+        return {uri: (size, time) for uri, size, time in rows if is_data_file(unquote(uri))}
 
-    pinned = list_files()
-
-    def verify() -> None:
-        current = list_files()
-        require_unchanged(path, pinned, current, allow_added=True)
-        pinned.update(current)
-
-    return verify
-
-
-def _is_data(name: str) -> bool:
-    return not (re.fullmatch(NEVER_DATA, name) or is_backup_file(name))
+    return pin_listing(path, list_files)

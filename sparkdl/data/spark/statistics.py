@@ -60,7 +60,11 @@ def collect_statistics(
     rows: DataFrame, tasks: int, compute: Callable[[Iterator[pa.RecordBatch]], str], merge: Merge
 ) -> list[str]:
     """Compute statistics in at most `tasks` tasks. Return them in task order, with the large ones merged at the end."""
-    with hold_snapshot(rows.coalesce(tasks).mapInArrow(partial(_compute_leaf, compute), NODES)) as leaves:
+
+    def compute_leaf(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        return create_tree_node(get_partition_index(), compute(batches))
+
+    with hold_snapshot(rows.coalesce(tasks).mapInArrow(compute_leaf, NODES)) as leaves:
         is_small = F.col("size") <= get_direct_limit(F.col("node"), tasks)
         sent = leaves.where(is_small | (F.col("piece") == 0))
         pieces = sent.select("node", "piece", F.when(is_small, F.col("stats")).otherwise("").alias("stats")).collect()
@@ -111,12 +115,6 @@ def _join_pieces(rows: Iterable[dict[str, Any]]) -> Iterator[tuple[int, str]]:
     for index in sorted(nodes):
         pieces = nodes.pop(index)
         yield index, "".join(pieces.pop(number) for number in range(len(pieces)))
-
-
-def _compute_leaf(
-    compute: Callable[[Iterator[pa.RecordBatch]], str], batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    return create_tree_node(get_partition_index(), compute(batches))
 
 
 def _merge_children(merge: Merge, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from sparkdl.data.io.options import NEVER_DATA, detect_format, is_backup_file
+from sparkdl.data.io.options import NEVER_DATA, detect_format, is_data_file
 from sparkdl.data.io.unpacking import NOT_ON_SPARK
 from sparkdl.data.tables.opening import COLUMNAR_FORMATS
 from sparkdl.errors import ConfigError
@@ -112,10 +112,9 @@ def _resolve_uri(uri: str) -> str:
 
 
 def _is_input(path: str, inputs: Collection[str]) -> bool:
-    is_skipped = re.fullmatch(NEVER_DATA, posixpath.basename(path)) or is_backup_file(path)
     # Only one sheet of a workbook and one member of an archive are read, so the output cannot replace them.
     is_container = NOT_ON_SPARK.get(path.lower().rpartition(".")[2]) in ("excel", "zip")
-    return path in inputs and not is_skipped and not is_container
+    return path in inputs and is_data_file(path) and not is_container
 
 
 def _sample_part_files(names: Sequence[str]) -> list[str]:

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any
 
-from sparkdl.data.io.options import NEVER_DATA, detect_format, is_backup_file
+from sparkdl.data.io.options import detect_format, is_data_file
 from sparkdl.storage.files import FileInfo, PathExistsError
 from sparkdl.storage.location import Location
 from sparkdl.storage.lock import LockHeldError
 from sparkdl.storage.markers import is_hidden
-from sparkdl.storage.pinning import blame_other_writers, build_conflict, is_visible, pin_files, require_unchanged
+from sparkdl.storage.pinning import blame_other_writers, build_conflict, is_visible, pin_files, pin_listing
 from sparkdl.storage.staging import recover
 
 STAGING_FOLDER = re.compile(r"(^|/)(_temporary|\.spark-staging-[^/]+)/.*(?<!\.crc)$")
@@ -61,21 +61,13 @@ def pin_input(location: Location, options: Mapping[str, Any]) -> Callable[[], No
         return is_visible(name) and all(map(_may_match, name.split("/"), patterns))
 
     def is_data(name: str) -> bool:
-        is_skipped = re.fullmatch(NEVER_DATA, name) or is_backup_file(name)
-        return not name or (_may_match(name, name_pattern) and not is_skipped)
+        return not name or (_may_match(name, name_pattern) and is_data_file(name))
 
     def list_files() -> dict[str, FileInfo]:
         found = pin_files(location.files, root, select=is_selected)
         return {name: file for name, file in found.items() if file.size and is_data(name.rpartition("/")[2])}
 
-    pinned = list_files()
-
-    def verify() -> None:
-        current = list_files()
-        require_unchanged(str(location), pinned, current, allow_added=True)
-        pinned.update(current)
-
-    return verify
+    return pin_listing(str(location), list_files)
 
 
 def require_no_staged_rows(path: str, files: Mapping[str, FileInfo]) -> None:
