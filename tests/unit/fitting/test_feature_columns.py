@@ -184,7 +184,9 @@ def test_unreadable_strings_are_missing_and_numbers_without_their_unit_are_inval
     model = fit({"rate": [f"{i}%" for i in range(ROWS)]})
     odd, missing = model.predict({"rate": ["0.55", None]})
     np.testing.assert_array_equal(odd, missing)
-    assert np.isfinite(model.predict({"rate": ["0.55"] * 30 + ["5%"] * 30})).all()
+    assert np.isfinite(model.predict({"rate": ["0.55"] * 12 + ["5%"] * 48})).all()
+    with pytest.raises(DataError, match="unreadable in 30 of 60"):
+        model.predict({"rate": ["0.55"] * 30 + ["5%"] * 30})
     with pytest.raises(DataError, match="without the unit '%' in 60"):
         model.predict({"rate": [0.55] * 60})
 

@@ -186,7 +186,9 @@ def test_a_mostly_unreadable_column_is_refused():
     model = fit([f"{n} kg" for n in N])
     with pytest.raises(DataError, match="150 of 200 rows"):
         model.predict({"x": ["5 kg"] * 50 + ["heavy"] * 150})
-    assert np.isfinite(model.predict({"x": [None] * 250 + ["heavy"] * 150})).all()
+    with pytest.raises(DataError, match="150 of 400 rows"):
+        model.predict({"x": [None] * 250 + ["heavy"] * 150})
+    assert np.isfinite(model.predict({"x": [None] * 360 + ["heavy"] * 40})).all()
 
 
 def test_odd_values_are_missing_however_the_rows_are_divided(tmp_path):
