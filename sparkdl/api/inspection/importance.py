@@ -112,8 +112,7 @@ def _measure_importance(
     metric = metric or find_metric_for_loss(model.loss) or scorer.bound_task.primary_metric
     adapted = scorer.bound_task.adapt_metric(convert_argument_to_config(Metric, metric, "metric"))
     metrics = MetricSet(model.loss, (adapted,), model.out_shape, threshold=scorer.data.threshold)
-    metrics = replace(metrics, positive=scorer.data.positive)
-    metrics = metrics.allow_unseen(scorer.data.classes)
+    metrics = replace(metrics, positive=scorer.data.positive).allow_unseen(scorer.data.classes)
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size

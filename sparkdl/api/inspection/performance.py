@@ -18,10 +18,10 @@ PERCENTS = np.arange(1, 101)
 
 def describe_performance(scorer: Scorer, evaluate: Evaluate, metrics: tuple[Metric, ...], data: Any) -> dict[str, Any]:
     """Evaluate a model in one pass. Return its scalar "metrics", and for a binary decision its counts and curves."""
-    positive = _find_positive(scorer)
-    if positive is None:
+    threshold, positive = scorer.data.threshold, scorer.data.positive
+    is_binary = len(scorer.classes) == 2 or (scorer.classes and threshold is not None)
+    if not (is_binary and scorer.bound_task.takes_threshold(scorer.model, scorer.data)):
         return {"metrics": _select_scalars(evaluate(data))}
-    threshold = scorer.data.threshold
     if len(scorer.classes) == 2:
         metrics = add_missing_metrics(metrics, AUC())
     histogram = ScoreHistogram(positive)
@@ -40,12 +40,6 @@ def describe_performance(scorer: Scorer, evaluate: Evaluate, metrics: tuple[Metr
         "hits": confusion[positive, positive],
     }
     return performance | {"decision": decision | _trace_curves(results[histogram.name], decision["threshold"])}
-
-
-def _find_positive(scorer: Scorer) -> int | None:
-    if not scorer.bound_task.takes_threshold(scorer.model, scorer.data) or not scorer.classes:
-        return None
-    return scorer.data.positive if scorer.data.threshold is not None or len(scorer.classes) == 2 else None
 
 
 def _select_scalars(results: dict[str, Any]) -> dict[str, float]:

@@ -41,6 +41,7 @@ ALL_WORDS = 1 << 31  # more than any string holds
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
 HALVED = "the encoder reads less than half of the text in column {!r}."
 CHUNK_BYTES = 1 << 16  # text that is split or hashed at once; the temporary arrays are about 100 times larger
+DERIVED = {"is_derived": True}  # marks the options that only stored models have
 
 
 @dataclass(frozen=True)
@@ -57,9 +58,7 @@ class PretrainedKind(VariableLengthKind):
     head: bool = field(default=False, kw_only=True)
     lora_rank: int = field(default=0, kw_only=True, metadata=NATURAL)
     # Whether a stored language model or tagger finds its answers or words in the tokens of the whole text.
-    _reads_whole_text: bool = field(
-        default=False, kw_only=True, repr=False, compare=False, metadata={"is_derived": True}
-    )
+    _reads_whole_text: bool = field(default=False, kw_only=True, repr=False, compare=False, metadata=DERIVED)
 
     modality = "text"  # of the encoders that the kind takes
     _tuned_dtype = "uint8"  # of the stored inputs of a fine-tuned encoder
@@ -174,11 +173,9 @@ class Text(PretrainedKind):
     dim: int = field(default=0, metadata=NATURAL)
     prompt: str | None = field(default=None, kw_only=True)
     # The words that a stored model's n-grams read if `max_length` is 0.
-    _default_words: int = field(default=0, kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
+    _default_words: int = field(default=0, kw_only=True, repr=False, compare=False, metadata=DERIVED)
     # Whether a stored model's frozen encoder truncates texts if `max_length` is 0.
-    _reads_one_window: bool = field(
-        default=False, kw_only=True, repr=False, compare=False, metadata={"is_derived": True}
-    )
+    _reads_one_window: bool = field(default=False, kw_only=True, repr=False, compare=False, metadata=DERIVED)
 
     _tuned_dtype = "int32"
 
@@ -265,7 +262,7 @@ class Text(PretrainedKind):
         tokenizer = self.get_tokenizer()
         splitter = Windows(tokenizer, tokenizer.count_tokens, self._limit, CHARS_PER_TOKEN * self._limit, overlap=0)
         parts = [[text] for text in texts]
-        for i in np.flatnonzero(tokenizer.tokenize(texts, cores=self.get_encoder().device_cores).truncated):
+        for i in np.flatnonzero(tokenizer.tokenize(texts, cores=self.get_encoder().device_cores).truncated).tolist():
             parts[i] = [texts[i][start:end] for start, end in splitter.find(texts[i])]
         windows = self._tokenize_or_embed([*itertools.chain.from_iterable(parts)])
         rows = [*itertools.starmap(slice, itertools.pairwise(itertools.accumulate(map(len, parts), initial=0)))]
