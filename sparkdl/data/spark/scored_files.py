@@ -38,11 +38,11 @@ def require_features_in_query(df: DataFrame, info: DataInfo, *, reads_all: bool 
     features = select_sources(df.columns, info.scoring_spec.required_columns)
     plan = InputPlan(df, features)
     uris = sorted(df.inputFiles() if reads_all else plan.files)
-    formats = set(PLAIN_SCAN.findall(plan.physical_text)) if len(uris) > 1 else ()
+    formats = PLAIN_SCAN.findall(plan.physical_text) if len(uris) > 1 else []
     unused = set(df.columns).difference(features) if "json" in formats else ()
     if similar := sorted({name for feature in features for name in select_similar(unused, feature)}):
         require_features_in_files(_list_filled_columns(df, [*features, *similar]), info, omits_nulls=True)
-    if "parquet" not in formats:
+    if "parquet" not in formats or (len(formats) > 1 and "Join" in plan.physical_text):  # which hides a row's file
         return
     list_filled = cache(partial(_list_filled_columns, df, features))
 
