@@ -279,8 +279,7 @@ def _reject_tables_below(spark: SparkSession, paths: list[str], uris: Sequence[s
     without_partitions = sorted({re.sub(r"(/[^/]+=[^/]*)+$", "", folder) for folder in folders})
     sample = without_partitions[:: 1 + len(without_partitions) // MAX_CHECKED_FOLDERS]
     for folder in dict.fromkeys([*folders[:2], *sample]):
-        table = locate(spark, folder).table
-        if table is not None:
+        if (table := locate(spark, folder).table) is not None:
             if len(paths) > 1 or locate(spark, paths[0]).table is None:  # else the user has been warned
                 reject_table_files(str(redact(paths[0])), table, file_format)
             return
