@@ -7,6 +7,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from sparkdl.errors import DataError
+
 PARIS = ZoneInfo("Europe/Paris")
 START = datetime(2024, 10, 24, tzinfo=UTC)  # three days before the clocks of Paris go back
 # How an instant is stored.
@@ -23,6 +25,46 @@ TIMES = {
 KEYS = {"integer": lambda k: k + 10**10, "float": lambda k: k + 1e10, "text": lambda k: f"0{k + 10**10}"}
 CLOCKS = ["aware", "naive", "date", "text", "date text", "offset text"]
 TIME_PAIRS = [*((a, b) for a in CLOCKS for b in CLOCKS), ("integer", "integer"), ("float", "float")]
+NOW = 1_700_000_000
+DAYS = [datetime(2024, 3, 10) - timedelta(days) for days in (2, 1, 0)]
+HOURS = [datetime(2024, 3, 10) - timedelta(hours=hours) for hours in (12, 1, 0)]
+NOON = datetime(2024, 3, 10, 12)
+# The time of a row, the times of its events, and the positions of those that it sees.
+SEEN = {
+    "east": ("2024-03-10", ["2024-03-09T23:30:00+09:00", "2024-03-10T08:00:00+09:00"], [0]),
+    "west": (date(2024, 3, 10), ["2024-03-09 23:30-0500", "2024-03-10 00:30-0400"], [0]),
+    "offset in the row": ("2024-03-10T20:00-05:00", ["2024-03-10 19:00", "2024-03-10 21:00"], [0]),
+    "one time among dates": (NOON, [datetime(2023, 1, 5, 8, 30), *DAYS], [0, 1, 2]),
+    "a later time": (NOON, [*DAYS, datetime(2024, 3, 12, 1)], [0, 1]),
+    "hourly series": (NOON, HOURS, [0, 1, 2]),
+    "a distant end": (NOW, [NOW - 1, 253_402_214_400], [0]),
+}
+# The time of a row, the times of its events, and the error.
+REFUSED = {
+    "rows in milliseconds": (NOW * 1000, [NOW - 1, NOW + 1], "one unit"),
+    "events in milliseconds": (float(NOW), [NOW * 1000], "one unit"),
+    "dates as digits": (20240101, [20231215, 20231231], "YYYYMMDD"),
+}
+
+
+def list_seen(attach, now, times):
+    """Return the positions of the events that one row sees. `attach` joins two Arrow tables."""
+    events = pa.table({"user": [1] * len(times), "at": times, "n": range(len(times))})
+    (history,) = attach(pa.table({"user": [1], "at": [now]}), events)
+    return [event["n"] for event in history]
+
+
+def check_keys_and_fields(attach):
+    """Test blank and unmatched keys, structs, and offsets in fields. `attach` returns the histories of two tables."""
+    rows = pa.table({"user": ["", " ", "a"], "at": ["2024-03-10"] * 3})
+    cart = {"price": 2.5, "sent": {"on": "2024-03-10T07:00+09:00"}}
+    events = pa.table({"user": ["", " ", "a"], "at": ["2024-03-09T18:00+09:00"] * 3, "cart": [cart] * 3})
+    event = {"at": datetime(2024, 3, 9, 18), "age": 0.25, "cart.price": 2.5, "cart.sent.on": "2024-03-10T07:00"}
+    assert sorted(attach(rows, events), key=len) == [[], [], [event]]
+    strangers = pa.table({"user": [f"C{i}" for i in range(10)], "at": ["2024-03-10"] * 10})
+    assert attach(strangers[:9], events) == [[]] * 9
+    with pytest.raises(DataError, match=r"keys such as \['C\d'\].*events \['a'\]"):
+        attach(strangers, events)
 
 
 def draw_case(seed, times):
@@ -45,21 +87,23 @@ def draw_case(seed, times):
 
     rows, events = draw(40, times[0]), draw(150, times[1])
     options = {"latest": int(rng.choice([1, 3, 7, 100])), "delay": float(rng.choice([0, 0, 5 / 24, 1, 2.5]))}
-    expected = join_by_comparing_all(rows, events, PARIS if "aware" in times else UTC, **options)
+    is_local = times.count("offset text") == 1 and "aware" not in times
+    expected = join_by_comparing_all(rows, events, PARIS if "aware" in times else UTC, is_local, **options)
     return pa.table(rows), pa.table(events), {"key": ["user", "shop"], "time": "at", **options}, expected
 
 
-def join_by_comparing_all(rows, events, zone, latest, delay):
-    """Return the (number, age) of each row's events."""
+def join_by_comparing_all(rows, events, zone, is_local, latest, delay):
+    """Return the (number, age) of each row's events. With `is_local`, offsets are ignored."""
 
     def read(columns):
         for user, shop, at, item, number in zip(*columns.values(), strict=True):
             if isinstance(at, str):
                 at = date.fromisoformat(at) if len(at) == 10 else datetime.fromisoformat(at)
-            lag = timedelta(days=1, microseconds=-1) if type(at) is date else timedelta()
             at = datetime.combine(at, time()) if type(at) is date else at
             if isinstance(at, datetime):
-                at = (at if at.tzinfo else at.replace(tzinfo=zone)).astimezone(UTC)
+                at = (at if at.tzinfo and not is_local else at.replace(tzinfo=zone)).astimezone(UTC)
+                is_date = time() in (at.time(), at.astimezone(zone).time())  # no event is 12 hours before another
+                lag = timedelta(days=1, microseconds=-1) * is_date
             key = None if None in (user, shop, at) else (int(user), shop)
             yield key, at, at + lag if isinstance(at, datetime) else at, (item is None, item or "", number)
 

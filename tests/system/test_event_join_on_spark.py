@@ -11,11 +11,19 @@ import pytest
 
 from sparkdl import attach_events, config, lake, load
 from sparkdl._base.versions import create_dataframe
-from sparkdl.errors import ConfigError, ConflictError
+from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.fitting.run import refit
 from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.query import QuerySource
-from tests.support.event_tables import TIME_PAIRS, check_histories, draw_case
+from tests.support.event_tables import (
+    REFUSED,
+    SEEN,
+    TIME_PAIRS,
+    check_histories,
+    check_keys_and_fields,
+    draw_case,
+    list_seen,
+)
 
 
 def compare_with_local_join(spark, times):
@@ -42,11 +50,40 @@ def test_every_pair_of_time_types(spark, times):
     compare_with_local_join(spark, times)
 
 
-@pytest.mark.parametrize(("last", "count"), [("NULL", 1), ("TIMESTAMP'2024-03-12 01:00:00'", 2)])
-def test_a_column_of_midnights_holds_dates(spark, last, count):
+@pytest.fixture
+def list_histories(spark):
+    def attach(*tables):
+        joined = attach_events(*(create_dataframe(spark, each) for each in tables), key="user", time="at")
+        return joined.toArrow()["events"].to_pylist()
+
+    return attach
+
+
+@pytest.mark.parametrize(("now", "times", "seen"), SEEN.values(), ids=SEEN)
+def test_an_event_that_may_follow_the_row_is_hidden(list_histories, now, times, seen):
+    assert list_seen(list_histories, now, times) == seen
+
+
+@pytest.mark.parametrize(("now", "times", "message"), REFUSED.values(), ids=REFUSED)
+def test_numbers_that_are_not_in_one_unit_are_refused(list_histories, now, times, message):
+    with pytest.raises(DataError, match=message):
+        list_seen(list_histories, now, times)
+
+
+def test_keys_and_fields(list_histories):
+    check_keys_and_fields(list_histories)
+
+
+def test_keys_follow_their_collation(spark):
+    rows = spark.sql("SELECT collate('Ann', 'UTF8_LCASE') AS name, DATE'2024-01-05' AS day")
+    events = spark.sql("SELECT explode(array('ann', 'ANN', 'Bob')) AS name, TIMESTAMP'2024-01-02 10:00' AS day")
+    assert len(attach_events(rows, events, key="name", time="day").first().events) == 2
+
+
+def test_a_column_of_midnights_holds_dates(spark):
     rows = spark.sql("SELECT 1 AS user, TIMESTAMP'2024-03-10 09:00:00' AS at")
-    events = spark.sql(f"SELECT 1 AS user, explode(array(TIMESTAMP'2024-03-09', TIMESTAMP'2024-03-10', {last})) AS at")
-    assert len(attach_events(rows, events, key="user", time="at").first().events) == count
+    events = spark.sql("SELECT 1 AS user, explode(array(TIMESTAMP'2024-03-09', TIMESTAMP'2024-03-10', NULL)) AS at")
+    assert len(attach_events(rows, events, key="user", time="at").first().events) == 1
 
 
 @pytest.mark.parametrize(

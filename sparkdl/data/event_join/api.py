@@ -35,16 +35,17 @@ def attach_events(
 
     The new column holds a list of structs, oldest first. Each has the event's time as a timestamp, its `age` in days
     before the row's time, and its `fields`. If one of those is called "age", the age is called `age_`. Simultaneous
-    events are ordered by their fields. A null key or time matches nothing, so such a row gets an empty list.
+    events are ordered by their fields. A null or blank key and a null time match nothing, and give an empty list.
 
     Times are dates, timestamps or ISO 8601 strings. A row's date stands for the start of the day. An event with only a
-    date is visible once that day has ended. Timestamps count as dates if all events are at midnight. If both times are
-    numbers, the age and the delay are in their unit.
+    date is visible once that day has ended. A timestamp at midnight counts as a date, unless its key also has an event
+    12 hours earlier, as an hourly series has. If both times are numbers, the age and the delay are in their unit.
 
     Args:
         rows: Spark DataFrame, pandas DataFrame, or frame that exports an Arrow stream.
         events: Table of events, in one of these forms. A Spark DataFrame needs rows on Spark.
-        key: Column or columns that identify the entity. The number 7 matches 7.0, "7" and "007".
+        key: Column or columns that identify the entity. The number 7 matches 7.0, "7" and "007". On Spark, strings
+            follow their collation.
         time: Column with the time at which the row is predicted.
         latest: Maximum number of events per row.
         delay: How long an event takes to arrive, in days or as a `timedelta`. A row sees only the events before its
@@ -52,10 +53,11 @@ def attach_events(
         column: Name of the new column.
         event_key: Key columns of `events`. Defaults to `key`.
         event_time: Time column of `events`. Defaults to `time`.
-        fields: Columns of `events` to include. Defaults to all except the key and nested columns. Leave out any that
-            is filled in after the event, such as its final status.
+        fields: Columns of `events` to include. Defaults to all except the key, lists and maps. A struct gives its
+            members, such as "payload.amount". Leave out any that is filled in later, such as a final status.
         zone: Time zone of the dates and times that have none. Defaults to that of the other time column, which on Spark
-            is the session's, or else to UTC. If a field has a time zone or an offset, the attached times have one too.
+            is the session's. If that column holds strings with UTC offsets, local clocks are compared, and all offsets
+            are dropped. Otherwise the default is UTC. If a field keeps its zone, the attached times have one too.
 
     Returns:
         The rows with the new column. A pandas DataFrame keeps its order and index, and the column is backed by Arrow.
@@ -63,9 +65,9 @@ def attach_events(
 
     Raises:
         ValueError: If an option is out of range.
-        ConfigError: If an argument is not a table, or only `events` is on Spark.
-        DataError: If a column is missing, `column` exists, the keys or times cannot be compared, or a time cannot be
-            parsed. Spark reports the last when it computes the rows.
+        ConfigError: If an argument is not a table, only `events` is on Spark, or a local result exceeds the memory.
+        DataError: If a column is missing, `column` exists, the keys or times cannot be compared, none of 10 or more
+            keys has an event, or a time cannot be parsed. Spark reports the last when it computes the rows.
 
     Example:
         >>> import pandas as pd
@@ -100,7 +102,7 @@ def attach_events(
             table = to_arrow_table(events)
             plain = pa.schema((field.name, to_spark_compatible_type(field.type)) for field in table.schema)
             events = create_dataframe(rows.sparkSession, table.cast(plain, safe=False))
-        return join_on_spark(join, rows, events)
+        return join_on_spark(join, rows, events, checks_keys=True)
     if is_spark_frame(events):
         raise ConfigError("Events on Spark need rows on Spark. Convert the rows with spark.createDataFrame.")
     is_arrow = isinstance(rows, pa.Table)

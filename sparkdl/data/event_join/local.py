@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.limits import check_memory
 from sparkdl._base.typing import Array
 from sparkdl.data.event_join import plan
 from sparkdl.data.event_join.plan import DAY, EventJoin
@@ -30,24 +31,32 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
     events, categoricals = _read_columns(event_data, join.event_time, names, join.fields is None)
     types = [{name: values.type for name, values in each.items()} for each in (rows, events)]
     fields = join.select_fields(types[1])
+    if not events.keys() >= {*fields}:
+        events, categoricals = _read_columns(event_data, join.event_time, [*join.event_key, *fields])
     clock, delay = join.choose_clock(*types)
+    codes = _encode_keys(join, rows, events, join.choose_key_forms(*types))
     now, stamps = rows[join.time], events[join.event_time]
+    row_codes, event_codes = np.split(codes, [len(now)])  # views
+    _check_keys(join, row_codes, event_codes, rows, events)
     if clock == "time":
         zones = [each for each in (join.zone, getattr(now.type, "tz", ""), getattr(stamps.type, "tz", "")) if each]
         zone = normalize_zone(zones[0]) if zones else "UTC"
+        written = {"rows": now, "events": stamps}
+        kinds = {name: events[name].type for name in fields}
+        if not zones and join.compares_local_clocks(lambda table, pattern: _holds(written[table], pattern), kinds):
+            now, stamps = _drop_offsets(now), _drop_offsets(stamps)
+            events |= {name: _drop_offsets(events[name]) for name in fields}
         now, _, _ = _read_times(join.time, now, zone)
         times, stamps, lags = _read_times(join.event_time, stamps, zone)
         if stamps.type.tz or (zones and any(_has_zone(events[name]) for name in fields)):
             # The model compares the fields with this time plus the age, and ends their dates in its zone.
             local = join.zone or next((each for each in zones if each not in UTC_NAMES), "UTC")
             stamps = times.cast(pa.timestamp("us", local))
-        if _holds_only_midnights(times.drop_null(), zone):
-            lags = DAY - 1
+        lags = np.where(_find_dates(times, event_codes, zone), DAY - 1, lags)
     else:
         now, times, lags = now.cast(clock, safe=False), stamps.cast(clock, safe=False), 0
-    codes = _encode_keys(join, rows, events, join.choose_key_forms(*types))
+        join.check_units(*([*pc.min_max(each).as_py().values()] for each in (now, times)))
     codes[pa.concat_arrays([now, times]).is_null(nan_is_null=True).to_numpy(zero_copy_only=False)] = -1
-    row_codes, event_codes = np.split(codes, [len(now)])
     now, times = now.fill_null(0).to_numpy(), times.fill_null(0).to_numpy()
     known = times + lags
 
@@ -59,6 +68,8 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
     last = np.where(row_codes < 0, first, np.searchsorted(event_codes, row_codes, "right"))
     stops = _bisect(known[order], now - delay, first, last)
     counts = np.minimum(stops - first, join.latest)
+    width = 16 + sum(events[name].nbytes for name in fields) // max(len(times), 1)
+    check_memory(int(counts.sum()) * width, f"{counts.sum():,} attached events", "Lower latest, or join on Spark.")
 
     # A categorical keeps its type, which tells `fit` that its numbers are codes.
     attached = [_shrink(events[name]).dictionary_encode() if name in categoricals else events[name] for name in fields]
@@ -125,21 +136,51 @@ def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Ar
 
 def _has_zone(values: pa.Array) -> bool:
     """Return whether a column holds timestamps with a time zone, or ISO 8601 strings with an offset."""
-    if is_text(values.type):
-        return bool(pc.any(pc.match_substring_regex(values, plan.ZONED_TIME)).as_py())
-    return bool(getattr(values.type, "tz", None))
+    return bool(getattr(values.type, "tz", None)) or _holds(values, plan.ANY_OFFSET)
 
 
-def _holds_only_midnights(micros: pa.Array, zone: str) -> bool:
-    """Return whether each time is a midnight in `zone` or in UTC, which is how pandas stores dates."""
-    local = to_naive_local_time(micros, zone).cast(pa.int64())
-    return bool(np.all((micros.to_numpy() % DAY == 0) | (local.to_numpy() % DAY == 0)))
+def _holds(values: pa.Array, pattern: str) -> bool:
+    return is_text(values.type) and pc.match_substring_regex(values, pattern).true_count > 0
+
+
+def _drop_offsets(values: pa.Array) -> pa.Array:
+    return pc.replace_substring_regex(values, plan.ANY_OFFSET, r"\1") if is_text(values.type) else values
+
+
+def _find_dates(micros: pa.Array, codes: Array, zone: str) -> Array:
+    """Return a mask (M,) of the events whose timestamp may stand for a date. `codes` are their keys.
+
+    These are the midnights in `zone` or in UTC. If the key also has an event 12 hours earlier, as an hourly series has,
+    the midnight is a real time.
+    """
+    micros = micros.fill_null(1)
+    times, local = micros.to_numpy(), to_naive_local_time(micros, zone).cast(pa.int64()).to_numpy()
+    is_date: Array = (times % DAY == 0) | (local % DAY == 0)
+    is_noon = np.isin(times + DAY // 2, times[is_date])
+    series = {*zip(codes[is_noon].tolist(), (times[is_noon] + DAY // 2).tolist(), strict=True)}
+    if series:
+        is_date[is_date] = [
+            each not in series for each in zip(codes[is_date].tolist(), times[is_date].tolist(), strict=True)
+        ]
+    return is_date
+
+
+def _check_keys(
+    join: EventJoin, row_codes: Array, event_codes: Array, rows: dict[str, pa.Array], events: dict[str, pa.Array]
+) -> None:
+    """Raise DataError if the rows have many keys, and none of them is the key of an event."""
+    keys = np.flatnonzero(np.bincount(row_codes[row_codes >= 0]))
+    if len(keys) >= plan.MIN_UNMATCHED_KEYS and (event_codes >= 0).any() and not np.isin(keys, event_codes).any():
+        row_key = [rows[name][np.argmax(row_codes >= 0)].as_py() for name in join.key]
+        join.refuse_unmatched_keys(
+            row_key, [events[name][np.argmax(event_codes >= 0)].as_py() for name in join.event_key]
+        )
 
 
 def _encode_keys(
     join: EventJoin, rows: dict[str, pa.Array], events: dict[str, pa.Array], forms: Sequence[str]
 ) -> Array:
-    """Return an integer key code for each row and then each event. Equal keys share a code, and null keys get -1."""
+    """Return a key code for each row and then each event. Equal keys share a code, and missing ones get -1."""
     codes: Any = None
     for name, event_name, form in zip(join.key, join.event_key, forms, strict=True):
         both = [each if form == "same" else _format_key(each, form) for each in (rows[name], events[event_name])]
@@ -151,6 +192,8 @@ def _encode_keys(
 
 
 def _encode(values: pa.Array) -> Array:
+    if is_text(values.type):
+        values = pc.if_else(pc.equal(pc.utf8_trim(values, " "), ""), None, values)
     return np.where(null_mask(values), -1, values.dictionary_encode().indices.fill_null(0)).astype(np.int64)
 
 

@@ -1,6 +1,6 @@
 """The point-in-time join of events to rows on Spark, as one lazy query.
 
-Each input is read once, apart from a check whether any event time is not at midnight.
+Besides that query, small jobs read the times if they are strings or numbers, to find their offsets or their units.
 
 A join on the key would pair each row with all events of its key. Instead, the events of a key are sorted and cut into
 blocks of `latest`, and each block is prefixed with its predecessor. Rows and blocks are then sorted together, and a row
@@ -24,47 +24,65 @@ from sparkdl.data.spark.columns import EPOCH, match_columns, quote_column, to_ar
 from sparkdl.errors import DataError
 
 ROW_COLUMN = "row{}"
+SAMPLED_KEYS = 1000
 
 
-def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame) -> DataFrame:
-    """Return `rows` with the column of histories."""
+def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame, *, checks_keys: bool = False) -> DataFrame:
+    """Return `rows` with the column of histories. With `checks_keys`, first make sure that some key matches."""
     if rows.isStreaming or events.isStreaming:
         raise DataError("Events are attached to batch DataFrames; got a streaming one. Attach them in foreachBatch.")
     join.require_new_column(rows.columns)
     names = rows.columns
     require_columns_exactly_once(names, names)
+    pairs = zip(join.key, join.event_key, strict=True)
+    collations = [_find_collation(rows, name) or _find_collation(events, other) for name, other in pairs]
     rows, row_types = _match(rows, [*join.key, join.time])
     events, event_types = _match(events, [*join.event_key, join.event_time, *(join.fields or ())], join.fields is None)
     fields = join.select_fields(event_types)
+    events, event_types = _match(events, [*join.event_key, join.event_time, *fields])
     clock, delay = join.choose_clock(row_types, event_types)
     forms = join.choose_key_forms(row_types, event_types)
     kinds = row_types[join.time], event_types[join.event_time]
+    keys = [f"key{i}" for i in range(len(forms))]
+    row_keys = _select_keys(join.key, row_types, forms, collations)
+    event_keys = _select_keys(join.event_key, event_types, forms, collations)
+    if checks_keys:
+        _check_keys(join, rows.select(*row_keys).dropna(), events.select(*event_keys).dropna())
     if clock == "time":
         has_zone = any(getattr(kind, "tz", None) for kind in kinds)
+        field_types = {name: event_types[name] for name in fields}
+        written = {"rows": (rows, {join.time: kinds[0]}), "events": (events, {join.event_time: kinds[1]})}
+        is_local = not (has_zone or join.zone) and join.compares_local_clocks(
+            lambda table, pattern: _holds(*written[table], pattern), field_types
+        )
+        row_time, event_time = (
+            _drop_offsets(name, kind, is_local) for name, kind in zip((join.time, join.event_time), kinds, strict=True)
+        )
         zone = F.current_timezone() if has_zone and not join.zone else F.lit(join.zone or "UTC")
-        now, _, _ = _read_times(join.time, kinds[0], zone)
-        time, stamp, lag = _read_times(join.event_time, kinds[1], zone)
+        now, _, _ = _read_times(join.time, row_time, kinds[0], zone)
+        time, stamp, lag = _read_times(join.event_time, event_time, kinds[1], zone)
         may_be_local = (has_zone or join.zone) and not getattr(kinds[1], "tz", None)
-        if may_be_local and _has_zone(events, {name: event_types[name] for name in fields}):
+        if may_be_local and _has_zone(events, field_types):
             stamp = F.timestamp_micros(time)  # the model compares the fields with this time plus the age
         if not pa.types.is_date(kinds[1]):
-            lag = F.when(events.where(~_is_midnight(time, zone)).exists(), lag).otherwise(DAY - 1)
+            noon = Window.partitionBy(*event_keys).orderBy(time).rangeBetween(-DAY // 2, -DAY // 2)
+            lag = F.when(_is_midnight(time, zone) & (F.count(F.lit(1)).over(noon) == 0), DAY - 1).otherwise(lag)
     else:
-        stamp, lag = quote_column(join.event_time), F.lit(0)
+        stamp, lag, is_local = quote_column(join.event_time), F.lit(0), False
         now, time = _read_numbers(quote_column(join.time), clock), _read_numbers(stamp, clock)
+        join.check_units(*(df.agg(F.min(each), F.max(each)).head() for df, each in ((rows, now), (events, time))))
 
-    keys = [f"key{i}" for i in range(len(forms))]
     members = {f"field{i}": name for i, name in enumerate(fields)}
     events = events.select(
-        *_select_keys(join.event_key, event_types, forms),
+        *event_keys,
         (time + lag).alias("known"),
         time.alias("time"),
         stamp.alias("stamp"),
-        *(quote_column(name).alias(alias) for alias, name in members.items()),
+        *(_drop_offsets(name, event_types[name], is_local).alias(alias) for alias, name in members.items()),
     )
     rows = rows.select(
         *(quote_column(name).alias(ROW_COLUMN.format(i)) for i, name in enumerate(rows.columns[: len(names)])),
-        *_select_keys(join.key, row_types, forms),
+        *row_keys,
         (now - delay).alias("known"),
         now.alias("now"),
     )
@@ -118,7 +136,7 @@ def _read_numbers(values: Column, clock: str) -> Column:
     return values.cast("long") if clock == "int64" else F.nanvl(values.cast("double"), F.lit(None))
 
 
-def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Column, Column]:
+def _read_times(name: str, values: Column, kind: pa.DataType, zone: Column) -> tuple[Column, Column, Column]:
     """Build Spark columns with a time's microseconds in UTC, its timestamp, and its uncertainty in microseconds.
 
     The uncertainty is how much later the true time may be, such as almost a day for a date.
@@ -129,7 +147,6 @@ def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Col
         seconds = (F.convert_timezone(zone, F.lit("UTC"), local) - F.expr(EPOCH)).cast("decimal(18,6)")
         return (seconds * 1_000_000).cast("long")
 
-    values = quote_column(name)
     if getattr(kind, "tz", None):
         return F.unix_micros(values), values, F.lit(0)
     if not is_text(kind):
@@ -150,10 +167,18 @@ def _read_times(name: str, kind: pa.DataType, zone: Column) -> tuple[Column, Col
 
 def _has_zone(events: DataFrame, types: plan.Types) -> bool:
     """Return whether a column holds timestamps with a time zone, or ISO 8601 strings with an offset."""
-    if any(getattr(kind, "tz", None) for kind in types.values()):
-        return True
-    matches = [quote_column(name).rlike(plan.ZONED_TIME) for name, kind in types.items() if is_text(kind)]
-    return bool(matches) and not events.where(F.array_contains(F.array(*matches), True)).isEmpty()
+    return any(getattr(kind, "tz", None) for kind in types.values()) or _holds(events, types, plan.ANY_OFFSET)
+
+
+def _holds(df: DataFrame, types: plan.Types, pattern: str) -> bool:
+    """Return whether a string in one of the columns `types` matches a pattern."""
+    matches = [quote_column(name).rlike(pattern) for name, kind in types.items() if is_text(kind)]
+    return bool(matches) and not df.where(F.array_contains(F.array(*matches), True)).isEmpty()
+
+
+def _drop_offsets(name: str, kind: pa.DataType, is_local: bool) -> Column:
+    values = quote_column(name)
+    return F.regexp_replace(values, plan.ANY_OFFSET, "$1") if is_local and is_text(kind) else values
 
 
 def _is_midnight(micros: Column, zone: Column) -> Column:
@@ -162,13 +187,34 @@ def _is_midnight(micros: Column, zone: Column) -> Column:
     return (micros % DAY == 0) | (local == local.cast("date").cast("timestamp_ntz"))
 
 
-def _select_keys(names: Sequence[str], types: plan.Types, forms: Sequence[str]) -> list[Column]:
+def _find_collation(df: DataFrame, name: str) -> str:
+    """Return the collation of a column of strings, or "" for the default."""
+    kinds = (field.dataType.simpleString() for field in df.schema if field.name.lower() == name.lower())
+    return next(kinds, "").partition("string collate ")[2]
+
+
+def _check_keys(join: EventJoin, rows: DataFrame, events: DataFrame) -> None:
+    """Raise DataError if the rows have many keys, and none of them is the key of an event."""
+    first = rows.limit(SAMPLED_KEYS).distinct()
+    # The first rows usually find a match in the first events, without a shuffle.
+    if all(events.join(each, rows.columns, "semi").isEmpty() for each in (F.broadcast(first), rows)):
+        examples, event = rows.distinct().take(plan.MIN_UNMATCHED_KEYS), events.first()
+        if event and len(examples) == plan.MIN_UNMATCHED_KEYS:
+            join.refuse_unmatched_keys([*examples[0]], [*event])
+
+
+def _select_keys(
+    names: Sequence[str], types: plan.Types, forms: Sequence[str], collations: Sequence[str]
+) -> list[Column]:
+    """Build the columns key0, key1, ... in which equal keys have equal values, and missing ones are null."""
     keys = []
-    for i, (name, form) in enumerate(zip(names, forms, strict=True)):
+    for i, (name, form, collation) in enumerate(zip(names, forms, collations, strict=True)):
         values = quote_column(name)
         key = values if form == "same" else values.cast("string")
         if pa.types.is_floating(types[name]):  # pandas stores integers with nulls as floats
             whole = values.try_cast("long")
             key = F.when(whole == values, whole.cast("string")).when(~F.isnan(values), key)
-        keys.append((F.regexp_replace(key, plan.WHOLE_NUMBER, "$1") if form == "number" else key).alias(f"key{i}"))
+        key = F.regexp_replace(key, plan.WHOLE_NUMBER, "$1") if form == "number" else key
+        key = F.when(F.trim(values) != "", key) if is_text(types[name]) else key
+        keys.append((F.collate(key, collation) if collation else key).alias(f"key{i}"))
     return keys

@@ -9,7 +9,15 @@ import pytest
 
 from sparkdl import attach_events
 from sparkdl.errors import SparkdlError
-from tests.support.event_tables import TIME_PAIRS, check_histories, draw_case
+from tests.support.event_tables import (
+    REFUSED,
+    SEEN,
+    TIME_PAIRS,
+    check_histories,
+    check_keys_and_fields,
+    draw_case,
+    list_seen,
+)
 
 ROWS = pd.DataFrame({"user": [2, 1, 9], "day": pd.to_datetime(["2024-03-10"] * 3)}, index=["c", "a", "c"])
 ORDERS = pd.DataFrame(
@@ -57,10 +65,43 @@ def test_other_names_and_a_field_called_age():
     assert list(attach(events=events, fields="kind", **options)["orders"].iloc[0][0]) == ["at", "age", "kind"]
 
 
-def test_nested_columns_are_left_out_unless_a_member_is_named():
-    events = ORDERS.assign(cart=[{"size": size} for size in (1, 2, 3)])
-    assert list(attach(events=events)["events"].iloc[0][0]) == ["day", "age", "n"]
+def test_structs_give_their_members_and_lists_are_left_out():
+    events = ORDERS.assign(cart=[{"size": size, "shop": "a"} for size in (1, 2, 3)], items=[[1]] * 3)
+    assert list(attach(events=events)["events"].iloc[0][0]) == ["day", "age", "n", "cart.size", "cart.shop"]
+    assert list(attach(events=events, fields="cart")["events"].iloc[0][0]) == ["day", "age", "cart.size", "cart.shop"]
     assert attach(events=events, fields="cart.size")["events"].iloc[0][0]["cart.size"] == 3
+
+
+def list_histories(rows, events):
+    return attach(rows, events, time="at")["events"].to_pylist()
+
+
+@pytest.mark.parametrize(("now", "times", "seen"), SEEN.values(), ids=SEEN)
+def test_an_event_that_may_follow_the_row_is_hidden(now, times, seen):
+    assert list_seen(list_histories, now, times) == seen
+
+
+@pytest.mark.parametrize(("now", "times", "message"), REFUSED.values(), ids=REFUSED)
+def test_numbers_that_are_not_in_one_unit_are_refused(now, times, message):
+    with pytest.raises(SparkdlError, match=message):
+        list_seen(list_histories, now, times)
+
+
+def test_keys_and_fields():
+    check_keys_and_fields(list_histories)
+
+
+def test_instants_beside_local_clocks_need_a_zone():
+    events = ORDERS.assign(day="2024-03-08 12:00+09:00", paid=pd.Timestamp("2024-03-09", tz="UTC"))
+    with pytest.raises(SparkdlError, match=r"'paid'.*zone="):
+        attach(events=events)
+    assert len(attach(events=events, zone="Asia/Tokyo")["events"].iloc[0]) == 1
+
+
+def test_a_result_beyond_the_memory_is_refused():
+    table = pa.table({"user": np.zeros(10**6, int), "day": np.arange(10**6)})
+    with pytest.raises(SparkdlError, match=r"499,999,500,000 attached events.*latest"):
+        attach(table, table, latest=10**6)
 
 
 def test_zone_places_the_start_of_a_date():
@@ -113,4 +154,4 @@ def test_a_column_of_midnights_holds_dates(zone):
     events = pd.DataFrame({"user": 1, "day": pd.DatetimeIndex(["2024-03-09", "2024-03-10", None], tz=zone)})
     assert [len(history) for history in attach(rows, events)["events"]] == [1, 2]
     events.loc[2, "day"] = pd.Timestamp("2024-03-12 01:00", tz=zone)
-    assert [len(history) for history in attach(rows, events)["events"]] == [2, 2]
+    assert [len(history) for history in attach(rows, events)["events"]] == [1, 2]
