@@ -304,7 +304,7 @@ def _mark_custom_kinds(value: Any) -> Any:
 
 
 def _mark_text_columns(data: Any, release: str | None) -> Any:
-    """Copy a stored `DataInfo`, and add the options with which its release read texts and events."""
+    """Copy a stored `DataInfo`, and add the options with which its release read texts."""
     if "table" not in (data or {}).get("preprocess", ()):
         return data
     data = copy.deepcopy(data)
@@ -315,8 +315,6 @@ def _mark_text_columns(data: Any, release: str | None) -> Any:
     if "recognizes_copies" not in data.get("reading", ()):  # up to 0.10.0
         for kind in (kind for kind in kinds if kind["kind"] == "text" and kind.get("encoder")):
             kind["_reads_one_window"] = kind.get("tune", "frozen") == "frozen"
-    for kind in (kind for kind in kinds if kind["kind"] == "events"):
-        kind.setdefault("zone", "UTC")  # in which 0.10.0 read all times without one
     for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):
         trained_by = kind.pop("_release", release)  # which 0.9.0 added when it saved such a model again
         if trained_by == "0.7.0":

@@ -115,6 +115,8 @@ class TableEncoder:
                 features.append(column.kind.fit(column, own))
             elif isinstance(previous, NumberFeatureEncoder | AsinhFeatureEncoder):
                 features.append(previous.extend(own))
+            elif column.kind.fields:  # whose time zone the new rows may have shown
+                features.append(replace(previous, column=replace(previous.column, kind=column.kind)))
             else:
                 features.append(previous)
             if own.counts is not None and (vocabulary := features[-1].index_vocabulary) is not None:

@@ -68,6 +68,28 @@ def infer_event_fields(spec: DataSpec, source: Source, guess: Guess | None) -> D
     return replace(spec, columns={**spec.columns, **inferred})
 
 
+def infer_event_zones(spec: DataSpec, source: Source) -> DataSpec:
+    """Return the `spec` of a fine-tuning run with the time zones that its parent's rows did not show."""
+    kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Events) and _lacks_zone(kind)}
+    if not kinds or not (batches := source.sample_uniformly(spec.features, SAMPLE_ROWS)):
+        return spec
+    sample = pa.Table.from_batches(batches)
+    return replace(spec, columns={**spec.columns, **{name: _add_zone(name, kinds[name], sample) for name in kinds}})
+
+
+def _lacks_zone(kind: Events) -> bool:
+    return bool(kind.time and kind.times and not kind.zone)
+
+
+def _add_zone(name: str, kind: Events, sample: pa.Table) -> Events:
+    """Return `kind` with the zone of the row's time or else of the events, unless it has a zone or they have none."""
+    if not (_lacks_zone(kind) and is_list(sample[name].type)):
+        return kind
+    events, _ = flatten_events(sample[name].combine_chunks())
+    now = decode_arrow_encodings(sample[kind.time].combine_chunks())
+    return replace(kind, zone=find_zone(now, *match_fields(events, kind.times[:1]).values()))
+
+
 def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, guess: Guess | None) -> Events:
     """Complete the `Events` kind of the column `name`, from a sample of all features and of any `valid_time` column.
 
@@ -105,9 +127,7 @@ def _infer_events(name: str, given: Events, sample: pa.Table, spec: DataSpec, gu
             kind = _find_row_time(name, kind, spec, columns, matched[kind.times[0]], row)
         matches = _find_matches(kind, matched, {each: columns[each] for each in spec.features}, by_type=not guess)
         kind = replace(kind, matches=given.matches or tuple(matches)[:MAX_MATCHES])
-    if kind.time and kind.times and not kind.zone:
-        zone = find_zone(columns[kind.time], *match_fields(events, kind.times[:1]).values())
-        kind = replace(kind, zone=zone or "UTC")  # or each scored batch would choose its own
+    kind = _add_zone(name, kind, sample) if guess else replace(kind, zone=given.zone)
     if guess and kind.time and kind.time not in kind.kinds and is_text(columns[kind.time].type):
         found = guess(sample.select([kind.time]), spec).columns[kind.time]
         if isinstance(found, Time) and found.format not in ("", ISO):

@@ -61,6 +61,7 @@ from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.resuming import describe_given
 from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.encodings import INFERRED
+from sparkdl.fitting.guesses.events import infer_event_zones
 from sparkdl.fitting.guesses.reading import infer_columns, infer_label_unit
 from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
 from sparkdl.fitting.plan.workers import Cluster, describe_cluster
@@ -270,6 +271,8 @@ def open_examples(
     if start.is_from_scratch:
         columns = columns or infer_columns(spec, source, request.guesses, request.possible_codes)
         spec = columns.complete(spec)
+    elif start.checkpoint is None:
+        spec = infer_event_zones(spec, source)
     decisions.append(Decision(INFERRED, {"data": spec}))
     return source, _choose_split(request, spec, source, start, decisions), columns
 

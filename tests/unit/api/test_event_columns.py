@@ -2,6 +2,7 @@
 
 import json
 import logging
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 import numpy as np
@@ -12,7 +13,7 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl._base.inputs import Input
-from sparkdl.data import Events
+from sparkdl.data import DataInfo, Events
 from sparkdl.data.info import find_ordering_time
 from sparkdl.data.tabular.event_encoder import list_event_encoders
 from sparkdl.data.tabular.kinds.events import holds_events
@@ -72,7 +73,7 @@ def row():
 
 def test_the_default_model_finds_the_latest_event_in_the_rows_category(model):
     expected = Events("now", numbers=("amount", "returned"), categories=("store",), times=("at",), caseless=["store"])
-    assert get_kind(model) == sparkdl.data.Events(**{**vars(expected), "matches": [["store", "shop"]], "zone": "UTC"})
+    assert get_kind(model) == sparkdl.data.Events(**{**vars(expected), "matches": [["store", "shop"]]})
     assert model.evaluate(pd.DataFrame(draw_rows(300, seed=1)))["accuracy"] > 0.95
 
 
@@ -107,27 +108,51 @@ def test_times_without_a_zone_are_in_that_of_the_row(model, row):
     np.testing.assert_allclose(model.predict(zoned), model.predict(row), atol=1e-5)
 
 
+def order_in_tokyo(hour, write=pd.Timestamp, zone="Asia/Tokyo"):
+    time = pd.Timestamp(START + timedelta(hours=hour), tz="Asia/Tokyo")
+    return {"at": write(time.tz_convert(zone)), "amount": float(hour)}
+
+
+def list_days_in_tokyo(write=pd.Timestamp, zone="Asia/Tokyo"):
+    """The third history is the second one, followed by an order at 3:00 on the row's date."""
+    histories = [[order_in_tokyo(hour, write, zone) for hour in (-5, -1, 3)[:count]] for count in (1, 2, 3)]
+    return pd.DataFrame({"now": START.date(), "orders": histories * 10, "y": [0, 1] * 15})
+
+
+def sees_the_last_order(model, rows):
+    one, two, three = model.predict(rows[:3])
+    assert np.abs(one - two).min() > 1e-5
+    return not np.allclose(two, three, rtol=1e-7, atol=1e-6)
+
+
 @pytest.mark.parametrize("write", [pd.Timestamp, pd.Timestamp.isoformat])
 def test_a_plain_date_starts_in_the_zone_of_the_events(write):
-    def order(hour, zone="Asia/Tokyo"):
-        time = pd.Timestamp(START + timedelta(hours=hour), tz="Asia/Tokyo")
-        return {"at": write(time.tz_convert(zone)), "amount": float(hour)}
-
-    histories = [[order(-5)], [order(-5), order(-1)], [order(-5), order(-1), order(3)]]
-    rows = pd.DataFrame({"now": START.date(), "orders": histories * 10, "y": [0, 1] * 15})
+    rows = list_days_in_tokyo(write)
     model = fit(rows, "mlp", spec=TIMED)
-    one, two, three = model.predict(rows[:3])
-    np.testing.assert_allclose(two, three, atol=1e-6)
-    assert np.abs(one - two).min() > 1e-5
-    converted = {"now": START.date(), "orders": [order(hour, "UTC") for hour in (-5, -1, 3)]}
-    np.testing.assert_allclose(model.predict(converted)[0], two, atol=1e-6)
+    assert not sees_the_last_order(model, rows)
+    converted = {"now": START.date(), "orders": [order_in_tokyo(hour, write, "UTC") for hour in (-5, -1, 3)]}
+    np.testing.assert_allclose(model.predict(converted), model.predict(rows[1:2]), atol=1e-6)
 
 
-def test_a_stored_model_without_a_zone_keeps_utc(model, tmp_path):
-    model.save(tmp_path / "model")
-    record = json.loads((tmp_path / "model" / "model.json").read_text())
-    del record["data"]["spec"]["columns"]["orders"]["zone"]
-    assert upgrade("model", record)["data"]["spec"]["columns"]["orders"]["zone"] == "UTC"
+def test_a_model_without_a_zone_keeps_utc_and_fine_tuning_finds_one(tmp_path):
+    rows = list_days_in_tokyo()
+    parent = fit(list_days_in_tokyo(zone="UTC"), "mlp", spec=TIMED)
+    record = parent.data.to_json()
+    for kind in (record["spec"]["columns"]["orders"], *(each["kind"] for each in record["preprocess"]["table"])):
+        kind.pop("zone", None)  # as in release 0.10.0
+    stored = replace(parent, data=DataInfo.from_json(upgrade("model", {"data": record, "history": []})["data"]))
+    for each in (parent, stored):
+        assert sees_the_last_order(each, rows)
+        fit(rows, weights=each).save(tmp_path / "tuned", overwrite=True)
+        tuned = sparkdl.load(tmp_path / "tuned")
+        assert get_kind(tuned).zone == tuned.data.spec.columns["orders"].zone == "Asia/Tokyo"
+        assert not sees_the_last_order(tuned, rows)
+
+
+def test_fine_tuning_keeps_a_declared_zone():
+    rows = list_days_in_tokyo()
+    parent = fit(rows, "mlp", spec={"columns": {"orders": Events("now", zone="UTC")}})
+    assert sees_the_last_order(fit(rows, weights=parent), rows)
 
 
 def test_a_field_that_no_event_has_is_refused(model, row):

@@ -29,7 +29,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.zones import normalize_zone
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
-from sparkdl.data.tabular.event_fields import CODE_BITS, Field, find_zone, flatten_events, match_fields, place_in_zone
+from sparkdl.data.tabular.event_fields import CODE_BITS, Field, flatten_events, match_fields, place_in_zone
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
 from sparkdl.data.tabular.kinds.categories import Category
@@ -79,8 +79,8 @@ class Events(VariableLengthKind):
             The kinds are "number", "category" and "time". An entry also applies to the column `time` of that name.
         lenient: The fields in which a few unparsable values are missing. See `DataSpec.lenient`.
         caseless: The fields whose categories ignore letter case.
-        zone: With `time`, the time zone of the times that have none. Defaults to the zone of that column, or else to
-            that of the events, or else to UTC.
+        zone: With `time`, the time zone of the times that have none. If it is omitted, a fit or a fine-tuning run
+            sets the zone of that column, or else that of the events. Without any, it is UTC.
     """
 
     time: str = ""
@@ -202,10 +202,9 @@ class Events(VariableLengthKind):
                 problems.add(title, reason, np.unique(row[found.bad]), problem.text)
             return x
 
-        zone, now = "UTC", None
+        zone, now = self.zone, None
         if self.time:
             written = values.field(self.time)
-            zone = self.zone or find_zone(written, *(events[key] for key in self.times[:1]))
             now, offsets = place_in_zone(self.get_field(self.time, missing).read_days(written, problems), written, zone)
         times = [place_in_zone(read(key, Field.read_days), events[key], zone) for key in self.times]
         ages = [days for days, _ in times]
