@@ -181,7 +181,7 @@ class Simulation:
 
     def plan(self, rows: int, slots: int) -> FitPlan:
         """Plan the default fit of `rows` rows on `slots` task slots."""
-        valid_rows = round(rows * self._info.spec.valid_fraction)
+        valid_rows = round(rows * self._info.spec.resolved_valid_fraction)
         info = replace(self._info, train_counts=(rows - valid_rows,), valid_counts=(valid_rows,))
         strategy, most = self._request.strategy.plan(0, TaskSlots(slots))
         cluster = describe_cluster(self._request, strategy, most, TaskSlots(slots))

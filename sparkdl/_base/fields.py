@@ -10,7 +10,7 @@ import functools
 import math
 import sys
 import types
-from collections.abc import Collection, Generator, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -18,15 +18,6 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from sparkdl.errors import InvalidValueError
 
 PATH = "path"  # marks a string as a file or directory path: `Annotated[str, PATH]`
-
-
-# The marks of omitted settings, which `defaults.omissions` reads. Pickled models name them by this module.
-class OverridableDefaultInt(int):
-    """An integer that is a default, and not a value that the user has set."""
-
-
-class OverridableDefaultFloat(float):
-    """A float that is a default, and not a value that the user has set."""
 
 
 class PretrainedName(str):
@@ -38,29 +29,6 @@ class PretrainedName(str):
         self = super().__new__(cls, name)
         self.model_type = model_type
         return self
-
-
-class OverridableDefaultStr(str):
-    """A string that is a default, and not a value that the user has set."""
-
-
-class HardwareDefaultStr(OverridableDefaultStr):
-    """A default that sparkdl may change to suit the hardware. `dataclasses.asdict` turns it into a plain string."""
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> str:
-        return self if memo else str(self)  # `asdict` copies each value on its own
-
-
-class OverridableDefaultTuple(tuple[Any, ...]):
-    """A tuple that is a default, and not a value that the user has set."""
-
-    def __new__(cls, items: Iterable[Any] = ()) -> Any:
-        # `dataclasses.asdict` copies a tuple through a generator, and its result must stay plain data.
-        return tuple(items) if isinstance(items, Generator) else super().__new__(cls, items)
-
-
-class OverridableDefaultList(list[Any]):
-    """An `OverridableDefaultTuple` as plain data."""
 
 
 @dataclass(frozen=True)
@@ -181,6 +149,4 @@ def check_fields(obj: Any) -> None:
         if value not in within:
             other = "" if word is None else f', or "{word}"'
             raise InvalidValueError(f"{type(obj).__name__}({f.name}={value!r}): {f.name} must be {within}{other}.")
-        kind = int if within.integer else float
-        if hasattr(value, "dtype") or not isinstance(value, kind):  # a subclass keeps its type
-            object.__setattr__(obj, f.name, kind(value))
+        object.__setattr__(obj, f.name, int(value) if within.integer else float(value))

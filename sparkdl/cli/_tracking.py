@@ -13,7 +13,8 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.api.model import TrainedModel, load
-from sparkdl.config import Config, to_dict
+from sparkdl.config import Config
+from sparkdl.config.load import to_full_dict
 from sparkdl.config.sections import TrackingConfig
 from sparkdl.errors import IncompleteError
 from sparkdl.storage.records import encode_json
@@ -81,6 +82,6 @@ def finish_logging(config: Config) -> bool:
 
 def _hash_job(config: Config, folder: str) -> str:
     """Hash the settings and the saved model, whose model.json includes the weights' checksum."""
-    settings = {name: section for name, section in redact(to_dict(config)).items() if name not in IGNORED_SECTIONS}
+    settings = {name: section for name, section in redact(to_full_dict(config)).items() if name not in IGNORED_SECTIONS}
     model = resolve_filesystem(folder).read_bytes(posixpath.join(folder, "model.json"))
     return hashlib.sha256(json.dumps(settings, sort_keys=True, default=str).encode() + model).hexdigest()

@@ -23,7 +23,8 @@ from sparkdl.cli.saving import (
     save_metrics,
     save_report,
 )
-from sparkdl.config import Config, to_dict
+from sparkdl.config import Config
+from sparkdl.config.load import to_full_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data.io.files import open_file_dataset, require_local_path
@@ -82,7 +83,7 @@ class TrainingJobResult(NamedTuple):
 
 def format_config(config: Config) -> str:
     """Format every configuration key as a `section.key = value` line, with credentials masked."""
-    tables = {section: table for section, table in redact(to_dict(config)).items() if section != "omitted"}
+    tables = {section: table for section, table in redact(to_full_dict(config)).items() if section != "omitted"}
     settings = {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
     return "\n".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
 

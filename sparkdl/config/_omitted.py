@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from sparkdl._base.codec.location import ConfigLocation
-from sparkdl._base.omissions import is_omitted, list_omitted
-from sparkdl.config.choices import SCHEMA
+from sparkdl._base.omissions import list_omittable, list_omitted
+from sparkdl.config.choices import FULL_SCHEMA, SCHEMA
 from sparkdl.config.sections import Config
 from sparkdl.data.tabular.column_types import drop_default_count, pins_default_count
 
@@ -22,10 +22,10 @@ SELECTORS = ("window", "evaluation", "simulate")
 def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the entries of the dumped configuration `table` that would have another effect if they were set."""
     omitted = {}
-    for name in ("data", "training"):
-        omitted[name] = {key: value for key, value in table[name].items() if is_omitted(value)}
-    if "scale" in omitted["data"] and not config.data.spec.standardize:
-        omitted["data"]["standardize"] = False
+    for name, settings in (("data", config.data.spec), ("training", config.training.settings)):
+        omitted[name] = {key: table[name][key] for key in list_omitted(settings) if key in table[name]}
+    if "scale" not in omitted["data"]:
+        omitted["data"].pop("standardize", None)
     kinds = config.data.spec.columns.items()
     omitted[PINNED] = {name: True for name, kind in kinds if pins_default_count(kind)}
     for name in COMPONENTS:
@@ -33,7 +33,7 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
         if name in table and (given is None or isinstance(given, Mapping)):
             omitted[name] = {key: value for key, value in table[name].items() if key not in (given or ())}
         elif name in table:
-            omitted[name] = {key: value for key, value in table[name].items() if is_omitted(value)}
+            omitted[name] = {key: table[name][key] for key in list_omitted(given)}
     for name in SELECTORS:
         defaults = SCHEMA.dump(type(getattr(config, name))())
         unset = {key: value for key, value in table[name].items() if f"{name}.{key}" not in config.given}
@@ -43,7 +43,7 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
 
 def flatten_omissions(key: str, settings: Any) -> dict[str, list[str]]:
     """Return the entry with which a checkpoint tells a strategy's omitted options from their plain defaults."""
-    is_option = hasattr(settings, "_omittable_fields") and not getattr(settings, "_dumps_omitted", False)
+    is_option = list_omittable(settings) and not isinstance(settings, FULL_SCHEMA.spelled_out)
     return {f"{key}.{OMITTED}": list_omitted(settings)} if is_option else {}
 
 
@@ -61,7 +61,7 @@ def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[s
         section = result.get(name)
         if not isinstance(section, Mapping) or _is_replaced(section, recorded):
             continue
-        kept = {key: value for key, value in section.items() if key not in recorded or _is_edited(value, recorded[key])}
+        kept = {key: value for key, value in section.items() if key not in recorded or value != recorded[key]}
         if kept and name == "loss" and "name" not in kept:
             continue  # a loss has no overrides without a name
         if kept:
@@ -77,8 +77,3 @@ def _is_replaced(section: Mapping[str, Any], recorded: Mapping[str, Any]) -> boo
         return False
     is_partial = any(key not in section for key, value in recorded.items() if value is not None)  # TOML has no null
     return is_partial or str(section["name"]).lower() != recorded["name"]
-
-
-def _is_edited(value: object, recorded: object) -> bool:
-    """Return whether a value differs from its record. An assignment of the default's own value removes its mark."""
-    return value != recorded or (is_omitted(recorded) and not is_omitted(value))

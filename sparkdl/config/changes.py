@@ -8,7 +8,6 @@ from typing import Any
 
 from sparkdl._base.codec.location import ConfigLocation
 from sparkdl._base.codec.schema import NotSerializableError
-from sparkdl._base.omissions import is_omitted
 from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_keys_defining_network
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.spec import DataSpec
@@ -64,8 +63,6 @@ def apply_overrides(
         table = {} if find_keys_defining_network(overrides) else SCHEMA.dump(value, kind)
     except NotSerializableError:
         return _replace_fields(value, overrides, location)
-    if isinstance(value, TrainingConfig) and is_omitted(value.settings.precision):  # which a GPU may choose
-        table.pop("precision", None)
     if overrides.keys() & {*WARM_UP}:  # warmup_steps and warmup_epochs replace each other
         table = {key: old for key, old in table.items() if key not in WARM_UP}
     for key, new in overrides.items():

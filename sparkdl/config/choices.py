@@ -22,6 +22,7 @@ from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.gossip import Topology
 from sparkdl.comm.gossip.topologies import TOPOLOGIES
 from sparkdl.config.search_space import parse_search_space, serialize_search_space
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
@@ -42,6 +43,7 @@ from sparkdl.strategies.registry import SHORT_NAMES, STRATEGIES
 from sparkdl.tasks.registry import APPLICATIONS
 from sparkdl.train import StopAtValue, TimeBudget
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
+from sparkdl.train.config import Training
 from sparkdl.train.metrics import Metric
 from sparkdl.train.metrics.metric_set import AVERAGE_NAMES, METRICS
 
@@ -346,3 +348,5 @@ SCHEMA = Schema(
     short_names={**SHORT_NAMES, **AVERAGE_NAMES},
 )
 BRIEF_SCHEMA = Schema(SCHEMA.choices, omit_defaults=True)  # dumps only what is set
+# It writes no omitted option of a strategy, because the number of replicas decides those only at launch.
+FULL_SCHEMA = Schema(SCHEMA.choices, spelled_out=(DataSpec, Kind, Training, Loss))

@@ -15,12 +15,19 @@ from typing import Annotated, Any, get_type_hints
 
 from sparkdl._base.codec.annotations import list_config_keys, split_annotated, split_union
 from sparkdl._base.codec.location import ConfigLocation, OverriddenConfigSection, format_value
+from sparkdl._base.codec.schema import Schema
 from sparkdl._base.credentials import redact
 from sparkdl._base.fields import PATH, PretrainedName
 from sparkdl._base.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
 from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
-from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
+from sparkdl.config.choices import (
+    FULL_SCHEMA,
+    SCHEMA,
+    _import_user_module,
+    find_keys_defining_network,
+    resembles_network,
+)
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.data.io.decoding import find_encoding
@@ -230,9 +237,19 @@ def to_dict(config: Config) -> dict[str, Any]:
     Returns:
         Nested dicts with the structure of the TOML file. An extra section, "omitted", lists the settings that the user
             left at their defaults, and for which a fit may choose other values. `from_dict` treats these settings as
-            omitted, unless their values were edited.
+            omitted, unless their values were edited. Settings that are None, such as an omitted `training.epochs`, are
+            left out.
     """
-    table: dict[str, Any] = SCHEMA.dump(config)
+    return _dump_config(config, SCHEMA)
+
+
+def to_full_dict(config: Config) -> dict[str, Any]:
+    """Return `to_dict` with the plain defaults of the omitted settings too. Registries and reports use this form."""
+    return _dump_config(config, FULL_SCHEMA)
+
+
+def _dump_config(config: Config, schema: Schema) -> dict[str, Any]:
+    table: dict[str, Any] = schema.dump(config)
     if config.data.spec.task_name is None:
         table["data"].pop("task", None)  # the loss implies it
     if config.model.name in NETWORK_TASKS and "loss" not in config.given:

@@ -17,6 +17,7 @@ from sparkdl._base.codec.annotations import list_config_keys
 from sparkdl._base.codec.location import format_value
 from sparkdl._base.codec.schema import ClassRegistry
 from sparkdl._base.lazy import LazyRegistry
+from sparkdl._base.omissions import resolve_field
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config._omitted import OMITTED, flatten_omissions
 from sparkdl.config.choices import SCHEMA
@@ -165,9 +166,10 @@ def _format_value(value: Any) -> str:
 
 def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
+        resolved = value.resolve()
         for name, config_key in list_config_keys(TrainingConfig).items():
             if config_key.path[0] == "settings":
-                yield from _flatten_to_dotted_keys(f"{key}.{name}", reduce(getattr, config_key.path[1:], value))
+                yield from _flatten_to_dotted_keys(f"{key}.{name}", reduce(getattr, config_key.path[1:], resolved))
     elif isinstance(value, Layer) and value.is_imported:  # its steps would fill the checkpoints and the messages
         yield f"{key}.kind", "operator_graph"
         graph = encode(value)
@@ -181,7 +183,7 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from flatten_omissions(key, value).items()
         for f in fields(value):
             if f.init and not f.metadata.get("is_derived"):
-                yield from _flatten_to_dotted_keys(f"{key}.{f.name}", getattr(value, f.name))
+                yield from _flatten_to_dotted_keys(f"{key}.{f.name}", resolve_field(value, f.name))
     elif isinstance(value, Mapping):
         for name, item in value.items():
             yield from _flatten_to_dotted_keys(f"{key}.{name}", item)

@@ -10,8 +10,8 @@ from typing import Any
 from sparkdl._base.codec.annotations import list_config_keys
 from sparkdl._base.codec.location import ConfigLocation
 from sparkdl._base.credentials import redact
-from sparkdl.config.choices import SCHEMA
-from sparkdl.config.load import to_dict
+from sparkdl.config.choices import FULL_SCHEMA, SCHEMA
+from sparkdl.config.load import to_full_dict
 from sparkdl.config.sections import Config
 from sparkdl.errors import ConfigError
 from sparkdl.storage.records import stringify_non_finite
@@ -20,11 +20,11 @@ from sparkdl.storage.upgrade import upgrade
 
 def to_stored_form(config: Config) -> dict[str, Any]:
     """Normalize a configuration for comparison with the result of `complete_stored_config`."""
-    return complete_stored_config(redact(to_dict(config)))
+    return complete_stored_config(redact(to_full_dict(config)))
 
 
 def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Upgrade a stored `to_dict` result to the current key names, and add the defaults of newer keys.
+    """Upgrade a stored `to_full_dict` result to the current key names, and add the defaults of newer keys.
 
     Stored values change only in that credentials are masked.
     A section that cannot be parsed without the user's code is left unchanged.
@@ -33,7 +33,7 @@ def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     for name, key in list_config_keys(Config).items():
         with suppress(ConfigError):
             section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))
-            table[name] = _add_missing(table.get(name, {}), SCHEMA.dump(section, key.kind))
+            table[name] = _add_missing(table.get(name, {}), FULL_SCHEMA.dump(section, key.kind))
     return drop_device_keys(json.loads(json.dumps(stringify_non_finite(table), default=str)))
 
 

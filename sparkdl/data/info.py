@@ -185,7 +185,7 @@ class DataInfo:
             task=spec.task,
             weight=spec.weight,
             text=text,
-            standardize=False,
+            standardize=None,
             standardize_target=False,
         )
 

@@ -93,14 +93,14 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
     if sounds := {name: kind for name, kind in kinds.items() if kind.modality == "audio"}:
         return _weigh_recordings(operations, sounds)
     chat = next((kind for kind in kinds.values() if isinstance(kind, Chat)), None)
-    answer_tokens = 0 if chat is None else min(chat.max_new_tokens, ANSWER_TOKENS)
+    answer_tokens = 0 if chat is None else min(chat.resolved_max_new_tokens, ANSWER_TOKENS)
     if chat is not None and chat.is_loaded and chat.get_encoder().is_encoder_decoder:
         answer_tokens *= chat.build_search().num_beams
     cost = _weigh_texts(operations, encoders, answer_tokens)
     # A tagger reads all windows of a long text.
     limits = {name: math.inf if isinstance(kinds.get(name), TaggedText) else n for name, n in cost.text_chars.items()}
     texts = _select_columns(limits, spec.required_columns)
-    return replace(cost, text_chars=texts, is_sampled=chat is not None and chat.temperature > 0)
+    return replace(cost, text_chars=texts, is_sampled=chat is not None and chat.resolved_temperature > 0)
 
 
 def _weigh_recordings(operations: float, kinds: Mapping[str, PretrainedKind]) -> RowCost:

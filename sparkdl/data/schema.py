@@ -250,7 +250,7 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
     """Choose the encoding of each tabular feature column, and the NumPy dtype that stores a row of these columns."""
     array_options = {
         "shape": spec.shape,
-        "scale": spec.scale != 1.0,
+        "scale": spec.resolved_scale != 1.0,
         "standardize": spec.standardize,
         "mean": spec.mean,
     }
@@ -287,7 +287,7 @@ def _choose_scalar_column_storage(spec: DataSpec, arrow_types: list[pa.DataType]
     field = StorageField(spec.features, "scalars", format_column_dtypes(types), spec.shape or (n,), keep=keep)
     if spec.standardize or spec.mean is not None:
         return field
-    return replace(field, largest=min(field.largest, get_max_float(spec.dtype) / abs(spec.scale)))
+    return replace(field, largest=min(field.largest, get_max_float(spec.dtype) / abs(spec.resolved_scale)))
 
 
 def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:

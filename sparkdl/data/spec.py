@@ -5,21 +5,16 @@ from __future__ import annotations
 import math
 import reprlib
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, ClassVar, Literal, Protocol, cast
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.codec.schema import ClassRegistry, Schema
-from sparkdl._base.fields import NON_NEGATIVE, OverridableDefaultFloat, OverridableDefaultInt
+from sparkdl._base.fields import NON_NEGATIVE
 from sparkdl._base.limits import MAX_SAMPLE_VALUES, check_limit
-from sparkdl._base.omissions import (
-    allow_omitting,
-    declare_omitted_names,
-    is_omitted,
-    list_omitted,
-)
+from sparkdl._base.omissions import PlainDefault, list_omitted, resolve_field
 from sparkdl._base.typing import Array
 from sparkdl.data.reading import ReadingOptions
 from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
@@ -38,13 +33,8 @@ GENERATION = "generation"  # the task whose labels are the answers of a language
 MULTITASK = "multitask"  # the task whose label columns each have their own task
 MIN_STORED_ROWS = 3  # a category or a label sum of fewer rows would reveal those rows
 SCALING = ("scale", "standardize", "mean", "std")
-OMITTABLE = (
-    "valid_fraction",
-    "min_category_count",
-    "category_dropout",
-    "statistics_budget_mb",
-    "scale",
-)
+# The fields whose omission stored files record, in their stored order.
+OMITTABLE = ("valid_fraction", "min_category_count", "category_dropout", "statistics_budget_mb", "scale")
 _SCHEMA = Schema({Kind: ClassRegistry(KINDS, tag="kind")}, omit_defaults=True)
 
 
@@ -75,14 +65,13 @@ class _RestrictedLoss(Protocol):
     def _find_invalid_targets(self, y: Array) -> Array: ...
 
 
-@allow_omitting(*OMITTABLE, also_shown={"task": "shown_task"}, dumps_omitted=True, set_by={"scale": "standardize"})
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
 
     Wherever several values are expected, any iterable or a single value is accepted. A fit may choose
     `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb` and the scaling if they are
-    omitted. An omitted argument therefore differs from every explicit value, and is not printed.
+    None. It never changes a value that you set.
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
@@ -139,7 +128,7 @@ class DataSpec:
         handle_invalid: What to do with nulls, non-finite values, ragged lists and corrupt images. "error" raises,
             "skip" drops the rows, and "keep" passes null features as NaN and accepts non-finite ones.
         dtype: Training dtype. Integers are stored exactly and converted per batch.
-        valid_fraction: Fraction of rows, or of keys, held out for validation.
+        valid_fraction: Fraction of rows, or of keys, held out for validation. By default, the network's recipe decides.
         valid_column: Boolean column that is true for validation rows.
         valid_time: Column of dates, timestamps or numbers that orders the rows. A first model is validated on the
             latest `valid_fraction` of the rows, by default 15 %. A second model then trains on all rows, and is
@@ -148,8 +137,9 @@ class DataSpec:
             model of a `valid_time` split does not train on the rows within this time before the validation rows. The
             value is also the default of `lake.label_delay`.
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
-            gets inputs of unit scale.
-        standardize: After scaling, subtract the training mean and divide by the standard deviation.
+            gets inputs of unit scale. Otherwise it defaults to 1.
+        standardize: After scaling, subtract the training mean and divide by the standard deviation. False keeps the
+            values as they are: it is short for `scale=1`, unless `scale` is set.
         mean: Known mean of each channel after scaling, instead of `standardize`. The channels are the last axis, or
             else the first one of (C, H, W). A flat array also takes one value.
         std: Known standard deviation of each channel. Required with `mean`.
@@ -174,7 +164,7 @@ class DataSpec:
         period_statistics: Whether the target statistics of a large table may describe single hours, days or weeks,
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
-            share, and loses its rarest values beyond that.
+            share, and loses its rarest values beyond that. Defaults to 256.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -213,12 +203,12 @@ class DataSpec:
     palette: Literal["indices", "colors"] | None = field(default=None, kw_only=True)
     handle_invalid: Literal["error", "skip", "keep"] = "error"
     dtype: Literal["float32", "float64"] = "float32"
-    valid_fraction: float = OverridableDefaultFloat(0.0)
+    valid_fraction: float | None = None
     valid_column: str | None = None
     valid_time: str | None = field(default=None, kw_only=True)
     valid_gap: float | None = field(default=None, kw_only=True)
-    scale: float = 1.0
-    standardize: bool = False
+    scale: float | None = None
+    standardize: bool | None = None
     mean: tuple[float, ...] | None = None
     std: tuple[float, ...] | None = None
     standardize_target: bool = field(default=True, kw_only=True)
@@ -227,11 +217,11 @@ class DataSpec:
     target_center: tuple[float, ...] | None = field(default=None, kw_only=True)
     target_width: tuple[float, ...] | None = field(default=None, kw_only=True)
     unlabelled: int | None = field(default=None, kw_only=True)
-    min_category_count: int = field(default=OverridableDefaultInt(1), kw_only=True)
-    category_dropout: float = field(default=OverridableDefaultFloat(0.0), kw_only=True)
+    min_category_count: int | None = field(default=None, kw_only=True)
+    category_dropout: float | None = field(default=None, kw_only=True)
     target_statistics: bool | None = field(default=None, kw_only=True)
     period_statistics: bool | None = field(default=None, kw_only=True)
-    statistics_budget_mb: float = field(default=OverridableDefaultFloat(256.0), kw_only=True)
+    statistics_budget_mb: float | None = field(default=None, kw_only=True)
     task: str | Mapping[str, str] | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
     _target: Target = field(default="classes", kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
     # The loss whose domain decides which labels are invalid. Training and scoring set it, and it is not saved.
@@ -255,7 +245,14 @@ class DataSpec:
     _reading: ReadingOptions | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
-    _omitted: tuple[str, ...] = declare_omitted_names()
+    # The plain default of `min_category_count`. Unlike a value of that field, it cannot lower `min_stored_rows`.
+    _category_count: int = field(default=1, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
+
+    resolved_valid_fraction = PlainDefault(0.0)
+    resolved_scale = PlainDefault(1.0)
+    resolved_standardize = PlainDefault(False)
+    resolved_category_dropout = PlainDefault(0.0)
+    resolved_statistics_budget_mb = PlainDefault(256.0)
 
     def __post_init__(self) -> None:
         self._normalize_module_arguments()
@@ -286,11 +283,22 @@ class DataSpec:
         self._check_value_ranges()
         self._check_option_conflicts()
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, DataSpec) and self._list_arguments() == other._list_arguments()
+
+    def __repr__(self) -> str:
+        return f"DataSpec({', '.join(f'{name}={value!r}' for name, value in self._list_arguments().items())})"
+
+    def _list_arguments(self) -> dict[str, Any]:
+        """Return the public arguments that are not None. A task is described by its name."""
+        values = {f.name: getattr(self, f.name) for f in fields(self) if f.repr} | {"task": self.shown_task}
+        return {name: value for name, value in values.items() if value is not None}
+
     def to_dict(self) -> dict[str, Any]:
         """Convert the spec to plain data, for example to store it as JSON.
 
         Returns:
-            The arguments that are set. Unlike `dataclasses.asdict`, this keeps omitted arguments omitted.
+            The arguments that are set.
 
         Example:
             >>> DataSpec(["area"], "price", valid_fraction=0.0).to_dict()
@@ -435,7 +443,7 @@ class DataSpec:
     @property
     def random_valid_fraction(self) -> float:
         """The share of the rows that validate by their hash."""
-        return 0.0 if self.valid_time else self.valid_fraction
+        return 0.0 if self.valid_time else self.resolved_valid_fraction
 
     @property
     def valid_cutoff(self) -> float | None:
@@ -484,6 +492,9 @@ class DataSpec:
             )
         object.__setattr__(self, "columns", {name: parse_column_kind(name, kind) for name, kind in columns.items()})
         object.__setattr__(self, "numbers", _parse_numeric_column_encoding(self.numbers))
+        if self.standardize is not None and not self.standardize:  # `scale` alone tells whether the scaling is omitted
+            object.__setattr__(self, "scale", self.resolved_scale)
+            object.__setattr__(self, "standardize", None)
         for name in ("weight", "valid_column", "valid_time"):
             if not isinstance(value := getattr(self, name), str | None):
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
@@ -530,12 +541,12 @@ class DataSpec:
         span = self.pixel_range
         if span is not None and not (len(span) == 2 and -math.inf < span[0] < span[1] < math.inf):
             raise ConfigError(f"data.pixel_range must be two finite, rising values, such as [0, 4095]; got {span}.")
-        if not 0.0 <= self.valid_fraction < 1.0:
+        if not 0.0 <= self.resolved_valid_fraction < 1.0:
             raise ConfigError(f"data.valid_fraction must be in [0, 1); got {self.valid_fraction}.")
         for name, lowest in (("min_category_count", 1), ("category_dropout", 0), ("statistics_budget_mb", 0.01)):
-            if not lowest <= getattr(self, name) < math.inf:
+            if not lowest <= resolve_field(self, name) < math.inf:
                 raise ConfigError(f"data.{name} must be finite and at least {lowest}; got {getattr(self, name)}.")
-        if not math.isfinite(self.scale) or self.scale == 0.0:
+        if not math.isfinite(self.resolved_scale) or self.scale == 0.0:
             raise ConfigError(f"data.scale must be finite and nonzero; got {self.scale}. Use 1.0 for no scaling.")
 
         self._check_scaling("mean", "std", "channel")
@@ -610,6 +621,11 @@ class DataSpec:
         return ", ".join(self.label_columns)
 
     @property
+    def resolved_min_category_count(self) -> int:
+        """The value of `min_category_count`, or its plain default."""
+        return self._category_count if self.min_category_count is None else self.min_category_count
+
+    @property
     def min_stored_rows(self) -> int:
         """The minimum number of training rows of a category, number or target statistic that a model stores.
 
@@ -617,8 +633,7 @@ class DataSpec:
         """
         if not self.reading.hides_rare_values:
             return 1
-        count = self.min_category_count
-        return MIN_STORED_ROWS if is_omitted(count) else min(count, MIN_STORED_ROWS)
+        return min(self.min_category_count or MIN_STORED_ROWS, MIN_STORED_ROWS)
 
     @property
     def required_columns(self) -> tuple[str, ...]:
@@ -677,7 +692,7 @@ def decode_like_torchvision(spec: DataSpec) -> DataSpec:
 def imply_pixel_scale(spec: DataSpec) -> DataSpec:
     """Return `spec` with `scale` 1/255 for uint8 images, if `scale` is omitted and `mean` and `std` are in [0, 1]."""
     values = (*(spec.mean or ()), *(spec.std or ()))
-    is_implied = is_omitted(spec.scale) and values and all(0 <= value <= 1 for value in values)
+    is_implied = spec.scale is None and values and all(0 <= value <= 1 for value in values)
     return replace(spec, scale=1 / 255) if is_implied else spec
 
 
@@ -686,14 +701,33 @@ def list_guesses(spec: DataSpec) -> tuple[str, ...]:
     return spec._guessed
 
 
+def set_default_category_count(spec: DataSpec, count: int) -> DataSpec:
+    """Return a copy of `spec` in which an omitted `min_category_count` means `count`, and still hides rare values."""
+    return replace(spec, _category_count=count)
+
+
+def inherit_category_options(spec: DataSpec, stored: DataSpec, given: DataSpec) -> DataSpec:
+    """Return `spec` with a `stored` model's options for categories, except those that the user's spec `given` sets."""
+    names = ("min_category_count", "category_dropout", "statistics_budget_mb")
+    inherited = {name: getattr(stored, name) for name in names if getattr(given, name) is None}
+    return replace(spec, **inherited, _category_count=stored._category_count)
+
+
+def list_unset_options(spec: DataSpec) -> list[str]:
+    """List the `OMITTABLE` fields for which neither the user nor a rule has chosen a value."""
+    chosen = () if spec._category_count == DataSpec._category_count else ("min_category_count",)
+    return [name for name in OMITTABLE if getattr(spec, name) is None and name not in chosen]
+
+
 def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     """Return the entries that describe the spec in a stored `DataInfo`."""
     table = asdict(replace(spec, columns={}, numbers=None, _loss=None))
     table = {name: value for name, value in table.items() if not name.startswith("_")}
+    table |= {name: resolve_field(spec, name) for name in list_omitted(spec)}
     table |= {"task": spec.task_name, "target": spec.target}
     table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
-    omitted = list_omitted(spec)
+    omitted = list_unset_options(spec)
     optional = (
         "task",
         "target_center",
@@ -719,7 +753,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         del table[name]
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
     del reading["hides_rare_values"], reading["doubts_classes"]
-    is_lowered = not is_omitted(spec.min_category_count) and spec.min_category_count < MIN_STORED_ROWS
+    is_lowered = spec.min_category_count is not None and spec.min_category_count < MIN_STORED_ROWS
     lowered = {"stores_rare_values": True} if is_lowered else {}
     return {"spec": table, "omitted": omitted, "reading": reading, **lowered}
 
@@ -734,7 +768,7 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
     if table.get("standardize") is False:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
     if table.get("min_category_count", MIN_STORED_ROWS) < MIN_STORED_ROWS and not data.get("stores_rare_values"):
-        table["min_category_count"] = OverridableDefaultInt(table["min_category_count"])  # a rule has chosen it
+        table["_category_count"] = table.pop("min_category_count")  # the user has not set it
     table["_target"] = table.pop("target", "classes")
     table["_reading"] = ReadingOptions(**data["reading"])
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})

@@ -39,8 +39,7 @@ class ResolvedSettings(Mapping[str, Setting]):
     `to_arguments` and `to_toml` repeat the fit. The weights can differ with an asynchronous strategy, a time budget or
     `precision = "auto"`. The result of a search, a distillation or adaptive retraining cannot be repeated in this way.
 
-    A fit chooses only the settings that you omit. Copy a `DataSpec` or a `Training` with `to_dict` and `from_dict`,
-    because `dataclasses.asdict` makes every value explicit.
+    A fit chooses only the settings that you omit or set to None.
 
     Args:
         settings: The settings by key.

@@ -13,7 +13,6 @@ from sparkdl._base.devices import Device
 from sparkdl._base.fields import check_choice
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl._base.logs import inform
-from sparkdl._base.omissions import warn_of_lost_omissions
 from sparkdl._base.stopping import StopRequest
 from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
@@ -274,7 +273,6 @@ def run_fit(
         request = resolve_arguments(source, spec, shown, valid=valid, **options)
         request = replace(request, inferred=call.inferred, value_counts=value_counts)
         request = replace(request, decisions=[*call.decisions, *request.decisions])
-        warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display, warn_once(), ExitStack() as kernels:
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:

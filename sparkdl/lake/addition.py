@@ -14,7 +14,8 @@ from pyspark.sql import SparkSession
 import sparkdl
 from sparkdl._base.credentials import mask_keys_in_errors, redact
 from sparkdl.api.model import TrainedModel, load
-from sparkdl.config import Config, to_dict
+from sparkdl.config import Config
+from sparkdl.config.load import to_full_dict
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.adaptive.retention import extend_retention
 from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument
@@ -106,7 +107,7 @@ def _require_same_columns(config: Config, model: TrainedModel) -> None:
 
 def _hash_addition(config: Config, model: TrainedModel) -> str:
     """Hash a model and its configuration without `[registry]`, to recognize a repeated call of `add_version`."""
-    settings = redact(to_dict(config)) | {"registry": None}
+    settings = redact(to_full_dict(config)) | {"registry": None}
     text = json.dumps([settings, model.data.to_json()], sort_keys=True, default=str)
     return hashlib.sha256(text.encode() + model.params.tobytes()).hexdigest()
 
@@ -164,7 +165,7 @@ def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
         "told": "It was added without an evaluation",
         "baseline": describe_baseline(model),
         "software": {"sparkdl": sparkdl.__version__},
-        "config": to_dict(config),
+        "config": to_full_dict(config),
     }
     if status.production is not None and status.production.about.get(AVERAGES):
         metadata[AVERAGES] = True

@@ -8,13 +8,13 @@ pulled toward a central copy.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 
 from sparkdl._base.fields import FRACTION, POSITIVE, Interval, check_fields
-from sparkdl._base.omissions import allow_omitting, apply_defaults, declare_omitted_names
+from sparkdl._base.omissions import PlainDefault, apply_defaults
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.optim.base import State
@@ -93,7 +93,6 @@ class Average(OuterOptimizer):
         params[...] = mean
 
 
-@allow_omitting("beta")
 @dataclass(frozen=True)
 class SlowMo(OuterOptimizer):
     """SlowMo: momentum on the weight change of each model averaging round (Wang et al. 2020, arXiv:1910.00643).
@@ -102,14 +101,14 @@ class SlowMo(OuterOptimizer):
     local learning rate keeps u valid when that rate changes. beta = 0 and alpha = 1 give plain averaging.
 
     Args:
-        beta: Outer momentum factor. If omitted, a fit with the default optimizer derives it.
+        beta: Outer momentum factor. If omitted, a fit with the default optimizer derives it. Other fits use 0.5.
         alpha: Outer learning rate.
     """
 
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
-    beta: float = field(default=0.5, metadata=FRACTION)
+    beta: float | None = field(default=None, metadata=FRACTION)
     alpha: float = field(default=1.0, metadata=POSITIVE)
-    _omitted: tuple[str, ...] = declare_omitted_names()
+    resolved_beta = PlainDefault(0.5)
 
     def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         if not lr:  # the workers have not moved, so the round says nothing about the velocity
@@ -117,13 +116,13 @@ class SlowMo(OuterOptimizer):
         np.subtract(params, mean, out=mean)
         mean /= lr
         velocity = state["velocity"]
-        velocity *= self.beta
+        velocity *= self.resolved_beta
         velocity += mean
         np.multiply(velocity, self.alpha * lr, out=mean)
         params -= mean
 
     def get_momentum(self, workers: int) -> float:
-        return self.beta
+        return self.resolved_beta
 
     def fill_momentum(self, momentum: float) -> OuterOptimizer:
         return apply_defaults(self, beta=momentum)
@@ -158,10 +157,9 @@ class BMUF(OuterOptimizer):
         return 1 - 1 / workers if self.momentum is None else self.momentum
 
     def fill_momentum(self, momentum: float) -> OuterOptimizer:
-        return replace(self, momentum=momentum) if self.momentum is None else self
+        return apply_defaults(self, momentum=momentum)
 
 
-@allow_omitting("lr", "momentum")
 @dataclass(frozen=True)
 class DiLoCo(OuterOptimizer):
     """Nesterov SGD on each averaging round's weight change (Douillard et al. 2023, arXiv:2311.08105).
@@ -170,30 +168,30 @@ class DiLoCo(OuterOptimizer):
     hundreds of local AdamW steps per round. lr = 1 and momentum = 0 give plain averaging.
 
     Args:
-        lr: Outer learning rate.
+        lr: Outer learning rate. Defaults to 0.7.
         momentum: Outer momentum factor. If omitted, a fit with the default optimizer derives it, and an omitted `lr`
-            is then 1.
+            is then 1. Other fits use 0.9.
     """
 
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
-    lr: float = field(default=0.7, metadata=POSITIVE)
-    momentum: float = field(default=0.9, metadata=FRACTION)
-    _omitted: tuple[str, ...] = declare_omitted_names()
+    lr: float | None = field(default=None, metadata=POSITIVE)
+    momentum: float | None = field(default=None, metadata=FRACTION)
+    resolved_lr = PlainDefault(0.7)
+    resolved_momentum = PlainDefault(0.9)
 
     def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         delta, velocity = np.subtract(params, mean, out=mean), state["velocity"]
-        velocity *= self.momentum
+        velocity *= self.resolved_momentum
         velocity += delta
-        delta += self.momentum * velocity
-        delta *= self.lr
+        delta += self.resolved_momentum * velocity
+        delta *= self.resolved_lr
         params -= delta
 
     def get_momentum(self, workers: int) -> float:
-        return self.momentum
+        return self.resolved_momentum
 
     def fill_momentum(self, momentum: float) -> OuterOptimizer:
-        filled = apply_defaults(self, momentum=momentum)
-        return self if filled is self else apply_defaults(filled, lr=1.0)
+        return apply_defaults(self, momentum=momentum, lr=1.0) if self.momentum is None else self
 
 
 OUTER: dict[str, type[OuterOptimizer]] = {"average": Average, "slowmo": SlowMo, "bmuf": BMUF, "diloco": DiLoCo}

@@ -423,7 +423,7 @@ def _count_samples(config: Config, fit_spec: FitSpec) -> int:
 def _count_training_rows(spec: DataSpec, source: Source) -> int:
     """Estimate the training rows of data whose features are not read."""
     counted = DataSpec(spec.label_columns or spec.features[:1])
-    return round(source.select(counted).count_rows() * (1 - spec.valid_fraction))
+    return round(source.select(counted).count_rows() * (1 - spec.resolved_valid_fraction))
 
 
 def _format_duration(value: float) -> str:

@@ -113,7 +113,8 @@ def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | 
         classes = classes or tuple(range(SYNTHETIC_CLASSES))
     if shape is None or classes is None:
         return None
-    rows = max(data.synthetic or 0, training.batch_size * training.accumulate * (training.steps_per_epoch or 1))
+    step_rows = training.resolved_batch_size * training.accumulate
+    rows = max(data.synthetic or 0, step_rows * (training.steps_per_epoch or 1))
     target_fields = choose_task(spec, None).describe_declared_targets(classes, rows, data.synthetic is not None)
     if not target_fields:
         return None

@@ -60,7 +60,7 @@ def needs_shared_optimizer_state(fit_spec: FitSpec, replicas: int) -> bool:
     )
 
 
-def may_quantize(fit_spec: FitSpec, replicas: int, period: int) -> bool:
+def may_quantize(fit_spec: FitSpec, replicas: int, period: int | None) -> bool:
     """Return whether exchanges are quantized by default. `period` is the strategy's, which may be omitted."""
     is_specified = is_algorithm_specified(period, fit_spec.has_default_optimizer)
     return replicas > 1 and fit_spec.training.dtype == "float32" and not is_specified

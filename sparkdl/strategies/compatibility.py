@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 from sparkdl._base.devices import uses_torch
 from sparkdl._base.logs import question
-from sparkdl._base.omissions import apply_default
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
@@ -152,7 +151,7 @@ CONFLICTS = (
         "ModelAveraging",
         _make_choice_option("through", "driver"),
         (
-            Option('optimizer_state="keep"', lambda s: apply_default(s.strategy.optimizer_state, "average") == "keep"),
+            Option('optimizer_state="keep"', lambda s: s.strategy.optimizer_state == "keep"),
             _make_choice_option("statistics", "keep"),
             _make_choice_option("replicas", "hosts"),
             _ELASTIC,

@@ -4,25 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any, Literal, cast
 
 from sparkdl._base.codec.schema import ClassRegistry, Schema
 from sparkdl._base.devices import Device, parse_device
-from sparkdl._base.fields import (
-    COUNT,
-    FRACTION,
-    POSITIVE,
-    HardwareDefaultStr,
-    Interval,
-    OverridableDefaultInt,
-    check_choice,
-    check_fields,
-)
+from sparkdl._base.fields import COUNT, FRACTION, POSITIVE, Interval, check_choice, check_fields
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
-from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.omissions import PlainDefault, resolve_field
 from sparkdl._base.typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
@@ -66,13 +57,12 @@ def _parse_augmentations(steps: Any) -> tuple[Augmentation, ...]:
     return tuple(step if callable(step) else _SCHEMA.convert_argument(Augmentation, step, "augment") for step in steps)
 
 
-@allow_omitting("epochs", "batch_size", "augment", dumps_omitted=True)
 @dataclass(frozen=True)
 class Training:
     """Training hyperparameters that apply to every strategy.
 
-    A fit may choose `epochs`, `batch_size` and `augment` if they are omitted. An omitted argument therefore compares
-    unequal to any explicit value, and is not printed.
+    A fit may choose `epochs`, `batch_size`, `augment` and `precision` if they are None. It never changes a value that
+    you set. If no rule applies, it trains for 10 epochs with batches of 32 rows, without augmentation and in float32.
 
     Args:
         epochs: Number of passes over the training data. By default, a named network derives it from the rows.
@@ -86,7 +76,7 @@ class Training:
         dtype: Floating-point type of the parameters.
         clip: Gradient clipping.
         augment: Random image transformations, applied in order and redrawn for each row in each epoch. By default, a
-            named network gets the flips and shifts that keep the label.
+            named network gets the flips and shifts that keep the label. () turns them off.
         mixup: Alpha of the Beta distribution for mixup (Zhang et al. 2018). Rows are paired within a worker, so results
             depend on the number of workers. Training metrics are computed on the mixed rows.
         on_nonfinite: Whether a NaN or infinite gradient raises an error ("error") or skips the update ("skip").
@@ -128,8 +118,8 @@ class Training:
         128
     """
 
-    epochs: int = field(default=OverridableDefaultInt(10), metadata=COUNT)
-    batch_size: int = field(default=OverridableDefaultInt(32), metadata=COUNT)
+    epochs: int | None = field(default=None, metadata=COUNT)
+    batch_size: int | None = field(default=None, metadata=COUNT)
     accumulate: int = field(default=1, metadata=COUNT)
     virtual_workers: int | None = field(default=None, metadata=COUNT)
     steps_per_epoch: int | None = field(default=None, metadata=COUNT)
@@ -137,7 +127,7 @@ class Training:
     seed: int = field(default=0, metadata={"within": Interval(0, math.inf, "[)", integer=True)})
     dtype: Literal["float32", "float64"] = "float32"
     clip: Clip = field(default_factory=Clip)
-    augment: tuple[Augmentation, ...] = ()
+    augment: tuple[Augmentation, ...] | None = None
     mixup: float | None = field(default=None, metadata=POSITIVE)
     on_nonfinite: Literal["error", "skip"] = "error"
     profile: bool = False
@@ -146,12 +136,16 @@ class Training:
     ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
     verify_import: bool = field(default=True, kw_only=True)
-    precision: Precision = field(default=cast(Precision, HardwareDefaultStr("float32")), kw_only=True)
+    precision: Precision | None = field(default=None, kw_only=True)
     int8: bool | None = field(default=None, kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
     recipe: bool | None = field(default=None, kw_only=True)
     device: Device = field(default="cpu", kw_only=True)
-    _omitted: tuple[str, ...] = declare_omitted_names()
+
+    resolved_epochs = PlainDefault(10)
+    resolved_batch_size = PlainDefault(32)
+    resolved_augment = PlainDefault[tuple[Augmentation, ...]](())
+    resolved_precision = PlainDefault[Precision]("float32")
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "device", parse_device(self.device))
@@ -159,11 +153,11 @@ class Training:
         if isinstance(cast(object, self.clip), Mapping):  # as `asdict` leaves it
             object.__setattr__(self, "clip", _SCHEMA.convert_argument(Clip, self.clip, "clip"))
         check_choice("Training", "recipe", self.recipe, (None, True, False))
-        if self.augment != ():
+        if self.augment is not None:
             object.__setattr__(self, "augment", _parse_augmentations(self.augment))
         if self.precision == "bfloat16" and self.dtype != "float32":
             raise InvalidValueError(f'precision "bfloat16" needs the dtype "float32"; got {self.dtype!r}. Remove one.')
-        check_limit("training.batch_size", self.batch_size, MAX_INTEGER)
+        check_limit("training.batch_size", self.resolved_batch_size, MAX_INTEGER)
         check_limit("training.virtual_workers", self.virtual_workers or 0, MAX_VIRTUAL_WORKERS)
         parse_listen_address(self.dashboard)
 
@@ -171,7 +165,7 @@ class Training:
         """Convert the options to plain data, for example to store them as JSON.
 
         Returns:
-            The arguments that are set. Unlike `dataclasses.asdict`, this keeps omitted arguments omitted.
+            The arguments that are set.
 
         Raises:
             ValueError: If an augmentation is a custom class.
@@ -199,6 +193,22 @@ class Training:
         training: Training = _SCHEMA.convert_argument(cls, table, "training")
         return training
 
+    def resolve(self) -> ResolvedTraining:
+        """Return the options with the plain defaults of those that are omitted.
+
+        :meta private:
+        """
+        return ResolvedTraining(**{f.name: resolve_field(self, f.name) for f in fields(self)})
+
+
+class ResolvedTraining(Training):
+    """The options that a fit trains with, of which none is left for a rule to choose."""
+
+    epochs: int
+    batch_size: int
+    augment: tuple[Augmentation, ...]
+    precision: Precision
+
 
 @dataclass(frozen=True)
 class FitSpec:
@@ -208,7 +218,7 @@ class FitSpec:
         fit_id: Distinguishes fits that share worker processes.
         model: Network, loss and input shape.
         optimizer: Update rule and base learning rate.
-        training: Training hyperparameters.
+        training: Training hyperparameters. Omitted ones get their plain defaults.
         info: Row counts, shapes and preprocessing of the data.
         metrics: Metrics to compute.
         schedule: Learning rate schedule.
@@ -235,7 +245,7 @@ class FitSpec:
     fit_id: str
     model: Model
     optimizer: Optimizer
-    training: Training
+    training: ResolvedTraining
     info: DataInfo
     metrics: MetricSet
     schedule: Schedule = field(default_factory=ConstantRate)
@@ -252,6 +262,8 @@ class FitSpec:
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
+        if type(self.training) is not ResolvedTraining:
+            object.__setattr__(self, "training", self.training.resolve())
         if self.training.device == "auto":  # until the planner chooses GPUs
             object.__setattr__(self, "training", replace(self.training, device="cpu"))
         if (self.model.precision, self.model.device) != (self.training.precision, self.training.device):

@@ -6,9 +6,8 @@ The values were chosen on the validation rows of the data in `bench/strategies/l
 from __future__ import annotations
 
 import math
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-from sparkdl._base.omissions import apply_default, is_omitted
 from sparkdl._base.sources import SettingSource
 
 SOURCE = SettingSource("local steps, by replicas and updates", __name__)
@@ -22,7 +21,7 @@ class LocalStepPolicy(NamedTuple):
     The default instance leaves a strategy's options unchanged. A fit uses `POLICY`, or the policy of its checkpoint.
 
     Attributes:
-        derives_options: Whether omitted options are derived. Otherwise they keep the defaults of their signatures.
+        derives_options: Whether omitted options are derived. Otherwise they get their plain defaults.
         min_period: Shortest derived period.
         max_period: Longest derived period.
         drift: A derived period is at most `drift / sqrt(R)`, because replicas with fewer rows drift apart faster.
@@ -97,17 +96,6 @@ class LocalStepPolicy(NamedTuple):
         """Return the period at which gossip mixes as fast as averaging does. The mean takes log2(R) exchanges."""
         return math.ceil(self.derive_period(steps, replicas) / max(1.0, math.log2(replicas)))
 
-    def choose_period(self, given: int, steps: int, replicas: int) -> int:
-        """Return the period of model averaging."""
-        return apply_default(given, self.derive_period(steps, replicas)) if self.derives_options else given
-
-    def choose_gossip_period(
-        self, given: int, steps: int, replicas: int, mixes_state: bool, is_default_optimizer: bool
-    ) -> int:
-        """Return the period of gossip. For a user's optimizer, it is derived only if the state adds to the traffic."""
-        is_derived = mixes_state or (self.spaces_gossip and is_default_optimizer)
-        return apply_default(given, self.derive_gossip_period(steps, replicas)) if is_derived else given
-
     def derive_bits(self, is_default_optimizer: bool) -> int:
         """Return the bits per weight change in a round of model averaging.
 
@@ -129,10 +117,6 @@ class LocalStepPolicy(NamedTuple):
         if self.keeps_state and is_default_optimizer and (has_useful_batch or (is_sparse and not is_muon)):
             return False
         return self.derives_options and (is_muon or (is_default_optimizer and replicas > self.few_replicas))
-
-    def choose_optimizer_state(self, given: str, is_shared: bool) -> Any:
-        """Return what model averaging does with the optimizer state after a round."""
-        return apply_default(given, "average") if is_shared else given
 
     def derive_rate_factor(self, replicas: int) -> float:
         """Return the factor on the default optimizer's rates.
@@ -162,9 +146,9 @@ POLICY = LocalStepPolicy(
 )
 
 
-def is_algorithm_specified(period: int, is_default_optimizer: bool) -> bool:
+def is_algorithm_specified(period: int | None, is_default_optimizer: bool) -> bool:
     """Return whether the user has set both the period and the optimizer, and so expects exactly that algorithm."""
-    return not is_default_optimizer and not is_omitted(period)
+    return not is_default_optimizer and period is not None
 
 
 def choose_policy(*, fixes_batches: bool = False, is_warm_start: bool = False) -> LocalStepPolicy:

@@ -22,7 +22,6 @@ from pyspark.sql import SparkSession
 
 from sparkdl._base.limits import MAX_TRIALS, check_limit
 from sparkdl._base.logs import inform, question
-from sparkdl._base.omissions import warn_of_lost_omissions
 from sparkdl._base.resources import available_cpus
 from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
@@ -269,7 +268,6 @@ def run_search(
     source = open_source(data, settings.data)
     check_gpu_settings(source.spark, settings.training.settings.device)
     with source.supervise() as stop, ExitStack() as signals, ExitStack() as stack:
-        warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         if isinstance(model := settings.model, ModelConfig):
             settings = replace(settings, model=replace(model, name=identify_base_model(model.name, weights)))
         settings, request = resolve_search(settings, tune, source, valid, classes)

@@ -215,7 +215,7 @@ class TrialSettings:
         names = ("data", "model", "loss", "optimizer", "schedule", "strategy")
         flat = flatten_settings(**{name: getattr(self, name) for name in names}, training=self.training.settings)
         own = flatten_settings(task=(self._task.to_json() or {}).get("source", {}))
-        return {**flat, **own, "training.epochs": self.training.settings.epochs}
+        return {**flat, **own, "training.epochs": self.training.settings.resolved_epochs}
 
     def format_option_name(self, name: str) -> str:
         """Spell a search option for an error message, as the caller wrote it.

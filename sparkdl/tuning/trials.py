@@ -20,7 +20,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.backends import LocalBackend, TaskSlots
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import BRIEF_SCHEMA, SCHEMA, ModelConfig
+from sparkdl.config.choices import FULL_SCHEMA, SCHEMA, ModelConfig
 from sparkdl.config.sections import TuneConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
@@ -141,7 +141,7 @@ class TrialFactory:
                 elif not name:
                     baseline[key] = _serialize_non_default_options(section, objects[section])
                 else:
-                    table = SCHEMA.dump(objects[section], SECTIONS[section])
+                    table = FULL_SCHEMA.dump(objects[section], SECTIONS[section])
                     baseline[key] = functools.reduce(operator.getitem, name.split("."), table)
         return baseline
 
@@ -348,8 +348,6 @@ def _serialize_non_default_options(section: str, value: Any, searched_keys: Coll
     defaults = ((f, f.default if f.default_factory is MISSING else f.default_factory()) for f in fields(value))
     at_default = {f.name for f, default in defaults if getattr(value, f.name) == default}
     at_default -= {key.partition(".")[0] for key in searched_keys}
-    if section == "strategy":  # an option that is set to its plain default is no longer derived
-        at_default -= set(BRIEF_SCHEMA.dump(value, SECTIONS[section]))
     return {key: item for key, item in SCHEMA.dump(value, SECTIONS[section]).items() if key not in at_default}
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl import optim
+from sparkdl._base.omissions import resolve_field
 from sparkdl.api.specs import resolve_spec
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config.settings import flatten_settings
@@ -107,7 +108,7 @@ def describe_plans(network):
 def describe_data(info):
     names = ("valid_fraction", "ambiguous", "min_category_count", "category_dropout", "standardize", "scale")
     kinds = getattr(info.preprocess, "column_kinds", {})
-    return {name: getattr(info.spec, name) for name in names} | {
+    return {name: resolve_field(info.spec, name) for name in names} | {
         "kinds": {name: type(kind).__name__ for name, kind in kinds.items()},
         "bins": info.spec.numbers and [info.spec.numbers.bins, info.spec.numbers.adaptive],
         "shape": list(info.shape),

@@ -10,7 +10,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from sparkdl.config import from_dict, to_dict
+from sparkdl.config import from_dict
+from sparkdl.config.load import to_full_dict
 from sparkdl.lake import Registry, ServedModel, retrain
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
@@ -149,7 +150,7 @@ def test_a_manifest_without_splits_keeps_its_learned_rows_out_of_the_holdout(spa
     rows = spark.read.parquet(str(tmp_path / "lake"))
     unlearned = {row.id for row in rows.where(hash_to_unit_interval(rows, ("x", "y")) < 0.05).collect()}
     lake.write(3, make_rows(3))
-    held_out = lake.split(Manifest.from_json(stored, to_dict(lake.configure())))[2]
+    held_out = lake.split(Manifest.from_json(stored, to_full_dict(lake.configure())))[2]
     earlier = held_out[held_out.day < 3]
     assert len(earlier) > 15
     assert {*earlier.id} <= unlearned

@@ -32,7 +32,7 @@ from sparkdl._base.codec.annotations import (
 from sparkdl._base.codec.location import ConfigLocation, format_choices, format_value, resolve_path
 from sparkdl._base.fields import PATH, Interval
 from sparkdl._base.lazy import LazyRegistry
-from sparkdl._base.omissions import copy_mark, is_omitted, list_omitted
+from sparkdl._base.omissions import resolve_field
 from sparkdl._base.text import match_name
 from sparkdl.errors import ConfigError, InvalidValueError
 
@@ -171,12 +171,14 @@ class Schema:
             models use this form, because a custom layer's annotations may be inexact or unresolvable.
         short_names: Further names that are read but never written, each with its class and the arguments that it fixes.
         omit_defaults: Whether `dump` leaves out fields that have their default value.
+        spelled_out: The classes whose omitted fields `dump` writes with their plain defaults.
     """
 
     choices: Mapping[Any, ClassRegistry | Codec] = field(default_factory=dict)
     tagged: ClassRegistry | None = field(default=None, kw_only=True)
     short_names: Mapping[str, tuple[type, Mapping[str, Any]]] = field(default_factory=dict, kw_only=True)
     omit_defaults: bool = field(default=False, kw_only=True)
+    spelled_out: tuple[type, ...] = field(default=(), kw_only=True)
 
     def convert_argument(self, target_type: Any, value: Any, name: str) -> Any:
         """Convert an argument given as an object, a dict or a name. Errors use Python's terms, not TOML's.
@@ -212,11 +214,9 @@ class Schema:
         """
         keys = self._list_dataclass_keys(cls)
         values: dict[tuple[str, ...], Any] = {}
-        if isinstance(omitted := table.get("_omitted"), list | tuple):  # from `asdict`, which copies private fields too
-            table = {name: value for name, value in table.items() if not str(name).startswith("_")}
-            values = {(*key.path[:-1], "_omitted"): omitted for name, key in keys.items() if name in omitted}
+        private = {f.name for f in fields(cast(Any, cls)) if f.name.startswith("_")}  # which `asdict` copies too
         for name in table:
-            if name not in keys:
+            if name not in keys and not (where.python and name in private):
                 raise where.build_unknown_key_error(str(name), keys)
         for name, key in keys.items():
             if name in table:
@@ -243,8 +243,6 @@ class Schema:
         origin, args = get_origin(plain), get_args(plain)
         if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
             return value
-        if origin is tuple and is_omitted(value) and not value:
-            return copy_mark(value, ())
         if choice := self._find_type_codec(target_type):
             return self._deserialize_with_codec(choice, value, where)
         if self.tagged and isinstance(value, Mapping):
@@ -290,11 +288,11 @@ class Schema:
         if choice is not None or (is_dataclass(value) and not isinstance(value, type)):
             family = choice or self.tagged
             return ({family.tag: family.find_name(type(value))} if family else {}) | self._dataclass_to_dict(value)
+        members = (split_annotated(member)[0] for member in split_union(annotation))
         if isinstance(value, list | tuple):
-            item_kind = next(iter(get_args(split_annotated(annotation)[0])), Any)
-            return copy_mark(value, [self.dump(item, item_kind) for item in value])
+            item_kind = next((get_args(plain)[0] for plain in members if get_origin(plain) in LISTS), Any)
+            return [self.dump(item, item_kind) for item in value]
         if isinstance(value, Mapping) and not self.tagged:
-            members = (split_annotated(member)[0] for member in split_union(annotation))
             item_kind = next((get_args(plain)[1] for plain in members if get_origin(plain) in MAPPINGS), Any)
             return {key: self.dump(item, item_kind) for key, item in value.items()}
         value = _to_builtin(value) if getattr(value, "ndim", None) == 0 else value
@@ -305,18 +303,15 @@ class Schema:
     def _dataclass_to_dict(self, obj: Any) -> dict[str, Any]:
         table: dict[str, Any] = {}
         defaults = {f.name: get_field_default(f) for f in fields(obj)} if self.omit_defaults else {}
-        for name in getattr(obj, "_omittable_fields", ()):
-            defaults.pop(name, None)  # an explicit value differs from an omission, even if it is the default
-        # Read again, a dumped value would count as set. The full form of [data] and [training] lists such keys itself.
-        omitted = list_omitted(obj) if self.omit_defaults or not getattr(obj, "_dumps_omitted", False) else ()
         for name, key in self._list_dataclass_keys(type(obj)).items():
-            value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
-            if name in omitted or value is default or (value is None and not self.tagged):  # TOML has no null
+            owner = functools.reduce(getattr, key.path[:-1], obj)
+            read = resolve_field if isinstance(owner, self.spelled_out) else getattr
+            value, default = read(owner, key.path[-1]), defaults.get(name, MISSING)
+            if value is default or (value is None and not self.tagged):  # TOML has no null
                 continue
             try:
                 data = self.dump(value, key.kind)
-                is_set = is_omitted(default) and not is_omitted(value)
-                if default is MISSING or is_set or data != self.dump(default, key.kind):
+                if default is MISSING or data != self.dump(default, key.kind):
                     table[name] = data
             except NotSerializableError as e:
                 raise NotSerializableError(f"{type(obj).__name__}.{name}: {e}") from None

@@ -90,7 +90,7 @@ def has_positions(label: Column, features: Sequence[Column]) -> bool:
 
 def scales_arrays(spec: DataSpec) -> bool:
     """Return whether a spec rescales the features as one array."""
-    return spec.standardize or spec.mean is not None or spec.scale != 1.0
+    return spec.standardize or spec.mean is not None or spec.resolved_scale != 1.0
 
 
 def _name_element(arrow_type: pa.DataType) -> Element:

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.importing.binding import (
     check_feature,
@@ -129,12 +128,12 @@ def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGra
             "mean and std describe values from 0 to 1, but the arrays may hold pixels from 0 to 255. Add "
             '"scale": 1 / 255 to spec if they do, or else "scale": 1.'
         )
-    if spec.image != "none" and spec.mean is None and is_omitted(spec.scale):
+    if spec.image != "none" and spec.mean is None and spec.scale is None:
         raise ConfigError(
             'A network for images needs the scale of its pixels. Add "scale": 1 / 255 to spec for pixels from 0 to 1, '
             'as after torchvision\'s ToTensor, or "scale": 1 for pixels from 0 to 255.'
         )
-    preprocess = Preprocess(spec.dtype, spec.scale)
+    preprocess = Preprocess(spec.dtype, spec.resolved_scale)
     if spec.mean is not None and spec.std is not None:
         preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)
     return DataInfo(spec, shape, (), (), (), preprocess)

@@ -152,7 +152,8 @@ def create_model_chunker(
     default = limit = cast(Tokenizer, encoder.processor).max_length
     if isinstance(kind := info.spec.columns[name], Chat):
         if not isinstance(encoder.net, EncoderDecoder):
-            default = min(limit, max(cast(TextDecoder, encoder.net).positions - kind.max_new_tokens, limit // 2))
+            room = cast(TextDecoder, encoder.net).positions - kind.resolved_max_new_tokens
+            default = min(limit, max(room, limit // 2))
         elif not (kind.max_length or encoder.net.learned_positions):
             default = min(limit, T5_LENGTH)
     for layer, _ in iter_layers(model.net, model.in_shape):

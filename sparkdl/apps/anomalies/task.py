@@ -121,7 +121,7 @@ class DenoisingTask(NetworkTask):
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.label_columns) > 1 or spec.tags:
             raise ConfigError(f"The task {self.name!r} takes one label that marks anomalies; got {spec.label_name}.")
-        if spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none" or spec.category_dropout:
+        if spec.shape or spec.mean or spec.resolved_scale != 1.0 or spec.image != "none" or spec.category_dropout:
             raise ConfigError(
                 f"The network {self.name!r} reads the columns of a table and adds its own scaling and noise. Remove "
                 "data.shape, data.image, data.scale, data.mean and data.category_dropout."
@@ -135,7 +135,7 @@ class DenoisingTask(NetworkTask):
         filled = defaults.fill_preprocessing(spec, has_validation_set, self.valid_fraction)
         columns = {**spec.columns, **numbers}
         rescaled = self._rescale(spec.numbers or Number(), "data.numbers")
-        return replace(filled, columns=columns, numbers=rescaled, standardize=False, standardize_target=False)
+        return replace(filled, columns=columns, numbers=rescaled, standardize=None, standardize_target=False)
 
     def _rescale(self, kind: Number, name: str) -> Number:
         if kind.scale not in ("standard", "asinh"):

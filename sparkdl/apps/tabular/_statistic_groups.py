@@ -161,7 +161,7 @@ class _Probes:
         """Estimate a group's size from the rows (N,) in each probe's cell, and compare it with a typical share."""
         folds = FOLDS * (1 - (1 - 1 / FOLDS) ** (counts + 1))
         size = self.info.train_rows * np.mean(folds / (counts + 1)) * measure_cell(len(self.prior))
-        return self._has_period(group) and size > self.info.spec.statistics_budget_mb * 1e6 / TYPICAL_GROUPS
+        return self._has_period(group) and size > self.info.spec.resolved_statistics_budget_mb * 1e6 / TYPICAL_GROUPS
 
 
 def _halve_folds(keys: Array, swaps: bool) -> Array:

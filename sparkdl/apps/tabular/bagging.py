@@ -195,7 +195,7 @@ def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
 
 def shorten_patience(callbacks: Sequence[Callback], given: Sequence[Callback], training: Training) -> list[Callback]:
     """Make the default early stopping less patient if the weights are averaged, which smooths the validation curve."""
-    patience = max(MIN_PATIENCE, round(PATIENCE_SHARE * training.epochs))
+    patience = max(MIN_PATIENCE, round(PATIENCE_SHARE * training.resolved_epochs))
     if not training.ema_decay or any(isinstance(callback, EarlyStopping) for callback in given):
         return list(callbacks)
     return [replace(each, patience=patience) if isinstance(each, EarlyStopping) else each for each in callbacks]

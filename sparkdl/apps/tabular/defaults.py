@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from sparkdl._base.omissions import apply_default, apply_defaults, suggest_defaults
+from sparkdl._base.omissions import apply_default, apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
@@ -129,7 +129,7 @@ def _grow_network(preset: Hyperparameters, info: DataInfo) -> Hyperparameters:
 
 def fill_preprocessing(spec: DataSpec, has_validation_set: bool) -> DataSpec:
     """Bin numeric features by quantile, and hold out 15 % of the rows if there is no other validation data."""
-    spec = fill_validation(suggest_defaults(spec, min_category_count=10, category_dropout=10.0), has_validation_set)
+    spec = fill_validation(apply_defaults(spec, min_category_count=10, category_dropout=10.0), has_validation_set)
     bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=True)
     return replace(spec, numbers=spec.numbers or bins)
 
@@ -142,12 +142,12 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     optimizer = AdamW(
         preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
     )
-    patience = max(8, round(preset.patience_share * training.epochs))
+    patience = max(8, round(preset.patience_share * training.resolved_epochs))
     monitor = choose_monitored_metric(get_task(info, loss), loss)
     stopping = EarlyStopping(monitor, patience=patience)
     can_stop = info.valid_rows and info.can_select_epoch
     keep_callbacks = not can_stop or any(isinstance(c, EarlyStopping) for c in components.callbacks)
-    schedule = components.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine())
+    schedule = components.schedule or WarmUp(epochs=0.05 * training.resolved_epochs, then=Cosine())
     callbacks = components.callbacks if keep_callbacks else (*components.callbacks, stopping)
     return FitComponents(MemberMean(loss), components.optimizer or optimizer, schedule, training, callbacks)
 

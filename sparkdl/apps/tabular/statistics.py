@@ -85,7 +85,7 @@ def _list_plain_categories(encoder: TableEncoder) -> list[str]:
         column.name
         for column in encoder.columns
         if isinstance(column.kind, Category)
-        and (column.origin or replace(column.kind, dim=0, amounts="") == Category())
+        and (column.origin or replace(column.kind, dim=0, amounts="") in (Category(), Category(min_count=1)))
         and not isinstance(kinds.get(column.origin), Time)
     ]
 

@@ -80,7 +80,7 @@ def fill_components(components: FitComponents, info: DataInfo, lr: float) -> Fit
     training = components.training
     rows = info.train_rows
     training = apply_defaults(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), BAG_BATCH))
-    epochs = round(UPDATES * training.batch_size / rows)
+    epochs = round(UPDATES * training.resolved_batch_size / rows)
     training = apply_defaults(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
     optimizer = components.optimizer or Adam(lr * _compute_lr_factor_from_class_count(info), rates={BAGS: BAG_LR / lr})
     return components._replace(optimizer=optimizer, schedule=components.schedule or Cosine(), training=training)

@@ -23,7 +23,7 @@ from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim import Muon
 from sparkdl.train import FitSpec
-from sparkdl.train.config import Training
+from sparkdl.train.config import ResolvedTraining, Training
 
 SOURCE = SettingSource("few, large updates of adapters", __name__)
 ADAPTERS = "*/lora_?"
@@ -88,7 +88,7 @@ class AdapterRecipe(Recipe):
         return batch_size if batch_size >= self.min_batch else None
 
 
-def _switch_to_muon(small: FitSpec, training: Training, own: Rates) -> FitSpec:
+def _switch_to_muon(small: FitSpec, training: ResolvedTraining, own: Rates) -> FitSpec:
     """Return the small-batch fit `small` with the options `training`, and with Muon on its encoder's LoRA adapters.
 
     `own` holds the learning rates for a fit of `RATE_UPDATES` updates. Muon's updates all have the same size, so their

@@ -56,7 +56,7 @@ def fill_finetuning_defaults(
 
 def build_finetuning_schedule(training: Training) -> WarmUp:
     """Return a warm-up followed by a linear decay."""
-    return WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial())
+    return WarmUp(epochs=WARM_UP_FRACTION * training.resolved_epochs, then=Polynomial())
 
 
 def choose_finetuning_lr(encoder: Layer, rates: Rates) -> float:

@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from sparkdl import nn
 from sparkdl._base.logs import inform
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.text.networks import find_decoder, open_engine
 from sparkdl.apps.text.transcripts import TranscriptDecoder
@@ -75,8 +74,8 @@ class Generation(Task):
 
     def adapt_loss(self, loss: nn.Loss, net: nn.Layer, data: DataInfo) -> tuple[nn.Loss, DataInfo]:
         if data.lengths and isinstance(kind := get_chat_kind(data.spec), Chat):
-            longest = int(max(kind.max_new_tokens, *data.lengths.rows_by_tokens))
-            options = {"max_new_tokens": longest} if is_omitted(kind.max_new_tokens) else {}
+            longest = int(max(kind.resolved_max_new_tokens, *data.lengths.rows_by_tokens))
+            options = {"max_new_tokens": longest} if kind.max_new_tokens is None else {}
             if kind.get_encoder().is_encoder_decoder and kind.min_new_tokens is None:
                 options["min_new_tokens"] = 0  # the base model's minimum suits its own answers
             data = set_generation_options(data, options)
@@ -162,7 +161,7 @@ class AnswerDecoder(Decoder):
                 log,
                 "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, raise "
                 "model.max_new_tokens in the fit, or call model.with_generation",
-                *(cut, len(z), self.kind.max_new_tokens),
+                *(cut, len(z), self.kind.resolved_max_new_tokens),
             )
         return z
 
@@ -174,14 +173,16 @@ class AnswerDecoder(Decoder):
         kind = self.kind
         rows = np.flatnonzero(x[:, 0])
         seeds = []
-        if kind.temperature:
+        if kind.resolved_temperature:
             prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
             seeds = create_seeds(prompts, kind.seed, [self.copies[row] for row in rows] if self.copies else None)
         if isinstance(engine.net, nn.EncoderDecoder):
             search = kind.build_search().limit_to_positions(engine.net, 1)
         else:
             stops = tuple(kind.get_encoder().chat_format.stops)
-            search = Search(stops=stops, max_new_tokens=kind.max_new_tokens, temperature=kind.temperature)
+            search = Search(
+                stops=stops, max_new_tokens=kind.resolved_max_new_tokens, temperature=kind.resolved_temperature
+            )
         answers = answer_texts(engine, x[rows], search, seeds)
         cut = sum(map(search.is_cut, answers))
         if not isinstance(engine.net, nn.EncoderDecoder):

@@ -63,7 +63,8 @@ def _save_language_model(
     if encoder.is_encoder_decoder:
         encoder = replace(encoder, configs={**encoder.configs, "generation_config.json": kind.describe_settings()})
     else:
-        encoder = replace(encoder, configs=describe_generation(encoder.configs, kind.max_new_tokens, kind.temperature))
+        configs = describe_generation(encoder.configs, kind.resolved_max_new_tokens, kind.resolved_temperature)
+        encoder = replace(encoder, configs=configs)
     if adapter_only:
         if kind.tune != "lora":
             raise ConfigError(f'adapter_only needs tune="lora"; got {kind.tune!r}. Omit it to write the whole model.')

@@ -42,7 +42,7 @@ class TextInputs(InputRecipe):
             return ANSWER_HOLDOUT
         if defaults.has_finetuned_encoder(spec) and not has_monitored_metric:
             return 0.0
-        return defaults.HOLDOUT if defaults.needs_text_defaults(spec) else spec.valid_fraction
+        return defaults.HOLDOUT if defaults.needs_text_defaults(spec) else spec.resolved_valid_fraction
 
     def specialize(self, recipe: Recipe, info: DataInfo) -> Recipe:
         assert isinstance(recipe, DefaultRecipe)

@@ -104,7 +104,7 @@ class LanguageModelRecipe(AdapterRecipe):
                 "model.max_length, or shorten the rows."
             )
         training = apply_defaults(given.training, batch_size=BATCH)
-        epochs = math.ceil(UPDATES * training.batch_size / info.train_rows)
+        epochs = math.ceil(UPDATES * training.resolved_batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(epochs, MAX_EPOCHS))
         if training.int8 is None and get_chat_kind(info.spec).tune == "lora" and training.precision != "bfloat16":
             training = replace(training, int8=has_int8_kernel(training.dtype))

@@ -99,7 +99,7 @@ class NamedModelRecipe(AdapterRecipe):
         kind = list_pretrained_features(info)[0].kind
         pace = _choose_pace(info, origin)
         training = apply_defaults(given.training, batch_size=BATCH)
-        epochs = math.ceil(pace.updates * training.batch_size / info.train_rows)
+        epochs = math.ceil(pace.updates * training.resolved_batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(max(epochs, EPOCHS), MAX_EPOCHS))
         if training.int8 is None and kind.tune == "lora" and training.precision != "bfloat16":
             training = replace(training, int8=has_int8_kernel(training.dtype))  # unless `check_int8` objects

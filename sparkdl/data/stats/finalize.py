@@ -100,7 +100,7 @@ def build_data_info(
         _warn_of_identifiers_in_array(packing.features.columns, packing.features.column_dtypes)
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
-        preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
+        preprocess = Preprocess.fit(spec.dtype, spec.resolved_scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
         mean, std = spec.mean, spec.std
         spec = imply_pixel_scale(spec) if spec.image != "none" else spec
@@ -119,7 +119,7 @@ def build_data_info(
         target_shape,
         train,
         valid,
-        preprocess or Preprocess(spec.dtype, spec.scale),
+        preprocess or Preprocess(spec.dtype, spec.resolved_scale),
         labels,
         _sum_checksums(handles),
         _compute_target_mean_and_std(spec, stats),
@@ -223,13 +223,13 @@ def build_channel_normalizer(
     means = np.array(mean, np.float64)
     stds = np.array(std, np.float64)
     if shape[-1:] == (len(mean),):
-        return Preprocess(spec.dtype, spec.scale, means, stds)
+        return Preprocess(spec.dtype, spec.resolved_scale, means, stds)
     if len(shape) != 3 or shape[0] != len(mean):
         raise DataError(
             f"data.mean must have one value per channel, {shape[-1]} for samples of shape {shape}; got {len(mean)}."
         )
     channels_first = (np.broadcast_to(values[:, None, None], shape).copy() for values in (means, stds))
-    return Preprocess(spec.dtype, spec.scale, *channels_first)
+    return Preprocess(spec.dtype, spec.resolved_scale, *channels_first)
 
 
 def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:

@@ -33,10 +33,11 @@ def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> 
     (minimum, maximum) of these hashes. Data with only one group is accepted.
     """
     low, high = key_hash_range
-    if not spec.reading.checks_grouped_split or low >= high or low < spec.valid_fraction <= high:
+    share = spec.resolved_valid_fraction
+    if not spec.reading.checks_grouped_split or low >= high or low < share <= high:
         return
-    side, fraction = ("validation", low + MARGIN) if spec.valid_fraction <= low else ("training", high - MARGIN)
-    error = OneSidedSplitError(f"data.valid_fraction = {spec.valid_fraction} leaves no value of data.key for {side}.")
+    side, fraction = ("validation", low + MARGIN) if share <= low else ("training", high - MARGIN)
+    error = OneSidedSplitError(f"data.valid_fraction = {share} leaves no value of data.key for {side}.")
     error.fraction = fraction
     raise error
 

@@ -96,7 +96,7 @@ def choose_cutoff(spec: DataSpec, counts: Iterable[tuple[float, int]], kind: pa.
             f"data.valid_time needs at least two different times; column {spec.valid_time!r} has {len(ordered)} that "
             "can be read. Convert it to dates, timestamps, ISO 8601 strings or numbers, or remove data.valid_time."
         )
-    cutoff = find_cutoff(ordered[:, 0], ordered[:, 1], spec.valid_fraction)
+    cutoff = find_cutoff(ordered[:, 0], ordered[:, 1], spec.resolved_valid_fraction)
     if find_gap_start(spec, cutoff, kind) < ordered[0, 0]:
         raise DataError(
             f"data.valid_gap must leave rows to train on; {spec.valid_gap:g} covers all times of {spec.valid_time!r} "

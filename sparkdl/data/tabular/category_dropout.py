@@ -49,7 +49,7 @@ class CategoryDropout:
     """
 
     def __init__(self, info: DataInfo, seed: int) -> None:
-        strength = info.spec.category_dropout
+        strength = info.spec.resolved_category_dropout
         encoder = info.preprocess
         rates = dict[int, float]()
         self._statistics = get_statistics(info)

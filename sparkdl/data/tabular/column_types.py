@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl._base.omissions import apply_default
+from sparkdl._base.omissions import resolve_field
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.audio import Audio
@@ -57,13 +57,13 @@ PARSING_KEYS = ("kind", "format", "decimal", "markers", "unit", "needs_unit", "p
 
 def pins_default_count(kind: Kind) -> bool:
     """Return whether the user has explicitly set a column kind's `min_count` to its default value."""
-    return isinstance(kind, Category) and apply_default(kind.min_count, 0) == type(kind).min_count
+    return isinstance(kind, Category) and kind.min_count == type(kind).resolved_min_count
 
 
 def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
-    values = {f.name: getattr(kind, f.name) for f in fields(kind)}
+    values = {f.name: resolve_field(kind, f.name) for f in fields(kind)}
     for key in OPTIONAL_KEYS:
         if key in values and not values[key]:
             del values[key]
@@ -96,7 +96,7 @@ def drop_default_count(stored: Any) -> Any:
     """Return a serialized column kind without its `min_count` if that equals the default, so it counts as omitted."""
     if not isinstance(stored, Mapping):
         return stored
-    default = getattr(KINDS.get(stored.get("kind", "")), "min_count", None)
+    default = getattr(KINDS.get(stored.get("kind", "")), "resolved_min_count", None)
     return {key: value for key, value in stored.items() if (key, value) != ("min_count", default)}
 
 

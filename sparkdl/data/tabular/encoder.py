@@ -89,7 +89,7 @@ class TableEncoder:
         features = list[Feature]()
         by_column = list(stats._split_by_column(columns))
         origins = {column.origin for column in columns}
-        min_count = 1 if spec is None else spec.min_category_count
+        min_count = 1 if spec is None else spec.resolved_min_category_count
         value_counts = dict[str, pa.Table]()
         frequencies = dict[str, Frequencies]()
         for i, (column, own) in enumerate(zip(columns, by_column, strict=True)):

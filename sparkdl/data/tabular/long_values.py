@@ -38,7 +38,7 @@ class VocabularyGuard:
     """
 
     def __init__(self, packing: RowStorageSpec) -> None:
-        default = max(packing.spec.min_category_count, packing.spec.min_stored_rows)
+        default = max(packing.spec.resolved_min_category_count, packing.spec.min_stored_rows)
         self._min_counts = {
             column.name: apply_default(kind.min_count, default)
             for column in (packing.features.table if packing.learns_vocabularies else ())

@@ -66,10 +66,10 @@ def check_groups(training: Training, loss: Loss) -> None:
     if training.virtual_workers is None and training.microbatch_size == math.ceil(SLACK * rows):
         return
     rule = f"{type(loss).__name__} compares groups of {rows} rows (loss.group_size)"
-    count = math.ceil(training.batch_size / rows)
+    count = math.ceil(training.resolved_batch_size / rows)
     if training.virtual_workers != count:
         raise ConfigError(
-            f"{rule}, so a batch of {training.batch_size} needs training.virtual_workers = {count}; got "
+            f"{rule}, so a batch of {training.resolved_batch_size} needs training.virtual_workers = {count}; got "
             f"{training.virtual_workers}. Change one of the three."
         )
     if training.microbatch_size is not None:

@@ -15,7 +15,6 @@ from typing import Any, cast
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import USER, Decision, SettingSource
 from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
@@ -109,7 +108,7 @@ class FitRequest:
         if self.encoding is not None:
             return frozenset()
         allowed = self.recipe.guesses - self.skipped_guesses
-        if not is_omitted(self.spec.valid_fraction) or self.spec.valid_time is not None:
+        if self.spec.valid_fraction is not None or self.spec.valid_time is not None:
             allowed -= {"holdout"}
         return allowed - NEED_DROPOUT if get_traits(self.strategy).is_full_batch else allowed
 

@@ -199,7 +199,7 @@ class FitSettings:
             uuid.uuid4().hex,
             model,
             optimizer,
-            training,
+            training.resolve(),
             info,
             metric_set,
             schedule,

@@ -14,10 +14,10 @@ from typing import Any
 from sparkdl._base.codec.annotations import get_field_default, list_config_keys
 from sparkdl._base.codec.schema import NotSerializableError
 from sparkdl._base.credentials import redact
-from sparkdl._base.omissions import list_omitted
+from sparkdl._base.omissions import list_omittable, list_omitted, resolve_field
 from sparkdl._base.sources import DEFAULT, Decision
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA
+from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, FULL_SCHEMA, SCHEMA
 from sparkdl.config.settings import find_tag_and_name
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.resolved import Setting
@@ -25,6 +25,7 @@ from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task
+from sparkdl.train.config import ResolvedTraining, Training
 
 ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy", "device")
 COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
@@ -88,13 +89,12 @@ def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:
     selector = find_tag_and_name(type(settings))
     table: dict[str, Any] = dict([selector] if selector else [])
     unset = set(list_omitted(settings))
+    if isinstance(settings, ResolvedTraining):  # no source has chosen the plain defaults that it was filled with
+        unset = {name for name in list_omittable(settings) if getattr(settings, name) == resolve_field(Training, name)}
     for name, key in list_config_keys(type(settings)).items():
-        value = getattr(settings, name)
-        if name == "task":
-            value = settings.shown_task
+        value = settings.shown_task if name == "task" else resolve_field(settings, name)
         table[name] = _dump(value, key.kind)
-        is_default = value == get_field_default(settings.__dataclass_fields__[name])
-        if is_default and name not in getattr(settings, "_omittable_fields", ()):
+        if value == get_field_default(settings.__dataclass_fields__[name]):
             unset.add(name)
     if isinstance(table.get("clip"), dict):
         table |= {f"clip_{name}": limit for name, limit in table.pop("clip").items()}
@@ -122,7 +122,7 @@ def _dump_scalar(value: int | float | str, kind: Any) -> Any:
 
 def _convert_to_json(value: Any, kind: Any) -> Any:
     try:
-        data = (SCHEMA if kind in SECTIONS.values() else BRIEF_SCHEMA).dump(value, kind)
+        data = (FULL_SCHEMA if kind in SECTIONS.values() else BRIEF_SCHEMA).dump(value, kind)
     except NotSerializableError:
         return list(map(_name, value)) if isinstance(value, list | tuple) else _name(value)
     return stringify_non_finite(json.loads(json.dumps(data, default=_name, skipkeys=True)))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from typing import NamedTuple
 
-from sparkdl._base.omissions import apply_defaults, is_omitted
+from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl.nn import Loss, SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
@@ -46,6 +46,5 @@ def fill_plain_defaults(components: FitComponents) -> FitComponents:
 def merge_training(given: Training, defaults: Training) -> Training:
     """Return the user's options, with the values of `defaults` for those that the user has not set."""
     plain = Training()
-    pairs = ((f.name, getattr(given, f.name), getattr(plain, f.name)) for f in fields(Training) if f.compare)
-    unset = [name for name, value, default in pairs if value == default and is_omitted(value) == is_omitted(default)]
+    unset = [f.name for f in fields(Training) if getattr(given, f.name) == getattr(plain, f.name)]
     return replace(given, **{name: getattr(defaults, name) for name in unset})

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import SettingSource
 from sparkdl.data.spec import DataSpec
 from sparkdl.fitting.defaults.components import FitComponents
@@ -13,7 +12,7 @@ from sparkdl.optim import Muon
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import FitSpec, StopAtValue, TimeBudget
-from sparkdl.train.config import Training
+from sparkdl.train.config import ResolvedTraining, Training
 
 SOURCE = SettingSource("not supported by the strategy", __name__)
 
@@ -63,9 +62,9 @@ def find_constraints(
     return Constraints(
         given,
         budget=name_budget(given),
-        batch_setting=small_batch_setting if is_omitted(training.batch_size) else "training.batch_size",
-        fixes_length=given.schedule is not None or not is_omitted(training.epochs),
-        has_default_split=not has_validation_set and is_omitted(given_spec.valid_fraction),
+        batch_setting=small_batch_setting if training.batch_size is None else "training.batch_size",
+        fixes_length=given.schedule is not None or training.epochs is not None,
+        has_default_split=not has_validation_set and given_spec.valid_fraction is None,
         allows_average=explain_conflict(strategy, Training(ema_decay=0.5), "ema_decay") is None,
         small_batch_setting=small_batch_setting,
     )
@@ -79,17 +78,17 @@ def name_budget(given: FitComponents) -> str | None:
 
 def fixes_batches(given: FitComponents) -> bool:
     """Return whether the user has set the size of the minibatches or limited their number."""
-    return not is_omitted(given.training.batch_size) or name_budget(given) is not None
+    return given.training.batch_size is not None or name_budget(given) is not None
 
 
 def name_length_setting(training: Training) -> str | None:
     """Name the option with which the user has decided how long a fit trains, if any."""
-    if not is_omitted(training.epochs):
+    if training.epochs is not None:
         return "training.epochs"
     return None if training.steps_per_epoch is None else "training.steps_per_epoch"
 
 
-def drop_conflicting_defaults(planned: Training, given: Training, strategy: Strategy) -> Training:
+def drop_conflicting_defaults(planned: ResolvedTraining, given: Training, strategy: Strategy) -> ResolvedTraining:
     """Unset the training options that the user did not give and that the strategy rejects."""
     for name in ("microbatch_size", "ema_decay"):
         if getattr(given, name) is None and explain_conflict(strategy, planned, name):

@@ -28,4 +28,4 @@ def cap_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
     if not spec.reading.caps_holdout or spec.valid_fraction != FRACTION or not is_countable:
         return spec
     share = float(f"{MAX_ROWS / max(count_rows(), 1):.2g}")
-    return replace(spec, valid_fraction=min(spec.valid_fraction, share))
+    return replace(spec, valid_fraction=min(FRACTION, share))

@@ -12,7 +12,6 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from sparkdl._base.inputs import Inputs
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.fitting.defaults.components import FitComponents
@@ -75,7 +74,7 @@ def scale_to_large_batches(
     if info.train_rows <= MANY_ROWS:
         return chosen
     batch_size = given.training.batch_size
-    if is_omitted(batch_size):
+    if batch_size is None:
         batch_size = 1 << round(math.log2(info.train_rows / rule.steps_per_epoch))
         batch_size = min(max(batch_size, rule.min_batch), rule.max_batch)
     elif batch_size < rule.min_batch:
@@ -88,12 +87,12 @@ def scale_to_large_batches(
     assert isinstance(chosen.optimizer, Rule)
     scale = rule.scale_warm_start if is_warm_start else rule.scale_optimizer
     optimizer = scale(chosen.optimizer, batch_size, model)
-    schedule = WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Cosine())
+    schedule = WarmUp(epochs=WARM_UP_FRACTION * training.resolved_epochs, then=Cosine())
     kept_schedule = chosen.schedule if rule.keeps_schedule else schedule
     return chosen._replace(optimizer=optimizer, schedule=kept_schedule, training=training)
 
 
-def set_batch_size(training: Training, batch_size: int, info: DataInfo, model: Model) -> Training:
+def set_batch_size[T: Training](training: T, batch_size: int, info: DataInfo, model: Model) -> T:
     """Return the options with a batch size, with microbatches, and without a tiny last minibatch."""
     full_steps, rest = divmod(info.train_rows, batch_size)
     steps = full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None

@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from sparkdl._base.inputs import Inputs
-from sparkdl._base.omissions import apply_default, apply_defaults, is_omitted
+from sparkdl._base.omissions import apply_default, apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
@@ -144,7 +144,7 @@ def fill_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
     """Hold out some rows if there are enough. The share is rounded, so that a few more rows keep the split."""
     # A count misses the skipped rows and the values of `key`.
     is_countable = not spec.key and spec.handle_invalid != "skip" and (spec.unlabelled is None or spec.has_masks)
-    if not is_omitted(spec.valid_fraction) or spec.valid_column is not None or not is_countable:
+    if spec.valid_fraction is not None or spec.valid_column is not None or not is_countable:
         return spec
     rows = count_rows()
     if rows < NETWORKS.min_validated_rows:
@@ -156,10 +156,10 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     """Add the optimizer, the schedule, the training options and the choice of the epoch where the user set none."""
     training = _fill_training(given.training, info, model)
     # A smaller batch than the default has noisier gradients and more updates.
-    share = large_batch.grow_rate(training.batch_size * training.accumulate, _choose_batch_size(info), 1.0)
+    share = large_batch.grow_rate(training.resolved_batch_size * training.accumulate, _choose_batch_size(info), 1.0)
     limits = _choose_regularization(info, model)
     caution = max(large_batch.grow_rate(info.train_rows, limits.full_rate_rows, 1.0), MIN_RATE_SHARE)
-    caution = min(caution * max(_choose_epochs(info) / training.epochs, 1.0), 1.0)  # short fits do not overfit
+    caution = min(caution * max(_choose_epochs(info) / training.resolved_epochs, 1.0), 1.0)  # short fits do not overfit
     share *= caution
     share *= NETWORKS.plain_depth / max(_measure_plain_depth(model), NETWORKS.plain_depth)
     steps = _choose_epochs(info) * info.train_rows / _choose_batch_size(info)
@@ -171,7 +171,8 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     base = _build_optimizer(model, training)
     optimizer = replace(base, lr=_round(share * NETWORKS.lr), weight_decay=_round(decay))
     guard = UndoOverfitting(info.valid_rows, limits.error_ratio)
-    warm_up = WARM_UP_FRACTION * min(training.epochs, NETWORKS.max_epochs)  # more may be a limit for early stopping
+    # More epochs may be a limit for early stopping.
+    warm_up = WARM_UP_FRACTION * min(training.resolved_epochs, NETWORKS.max_epochs)
     selects_epoch = any(isinstance(each, EarlyStopping | BestModel) for each in given.callbacks)
     is_guarded = info.valid_rows and info.can_select_epoch and not selects_epoch
     schedule = given.schedule or WarmUp(epochs=warm_up, then=Polynomial())
@@ -227,13 +228,13 @@ def _choose_batch_size(info: DataInfo) -> int:
 
 def _fill_training(given: Training, info: DataInfo, model: Model) -> Training:
     training = apply_defaults(given, epochs=_choose_epochs(info))
-    if info.profile is not None and training.epochs >= NETWORKS.min_augmented_epochs:
+    if info.profile is not None and training.resolved_epochs >= NETWORKS.min_augmented_epochs:
         training = apply_defaults(training, augment=info.profile.augmentations)
     if given.accumulate > 1 or given.steps_per_epoch is not None:  # which count minibatches of the plain size
         return training
     batch_size = apply_default(given.batch_size, _choose_batch_size(info))
     is_large = info.train_rows > MANY_ROWS and batch_size >= large_batch.choose_network_rule(info).min_batch
-    if not is_large and (batch_size <= MIN_BATCH or not is_omitted(given.batch_size)):
+    if not is_large and (batch_size <= MIN_BATCH or given.batch_size is not None):
         return replace(training, batch_size=batch_size)
     training = large_batch.set_batch_size(training, batch_size, info, model)
     cost = model.net.estimate_cost(model.in_shape)
@@ -249,7 +250,7 @@ def _build_optimizer(model: Model, training: Training) -> Muon:
     costs = {stack.segment.name: sum(stack.costs) for stack in bind_to_model(optimizer, model).list_matrices(segments)}
     per_row = max(MUON_COST_PER_WORK * model.net.estimate_cost(model.in_shape).work, MIN_MUON_COST_PER_ROW)
     excluded = []
-    budget = per_row * min(training.batch_size * training.accumulate, MUON_ROWS)
+    budget = per_row * min(training.resolved_batch_size * training.accumulate, MUON_ROWS)
     while sum(costs.values()) > budget or max(costs.values(), default=0) > MAX_MATRIX_COST:
         costliest = max(costs, key=costs.__getitem__)
         excluded.append(f"!{glob.escape(costliest)}")

@@ -12,11 +12,11 @@ from typing import Any
 
 from sparkdl._base.codec.annotations import list_config_keys
 from sparkdl._base.codec.schema import NotSerializableError
-from sparkdl._base.omissions import apply_default, list_omitted
+from sparkdl._base.omissions import list_omitted
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import CALLBACKS, SCHEMA
 from sparkdl.config.settings import IGNORED_ON_RESUME, Settings, describe_hyperparameter_changes
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, list_unset_options
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.train import FitSpec
@@ -30,10 +30,10 @@ BY_EPOCHS = ("training.epochs", "schedule", "callbacks", "finisher")  # the valu
 
 def describe_given(spec: DataSpec, given: FitComponents, settings: Settings) -> dict[str, Any]:
     """Describe the user's settings without any default. `settings` holds all of them, flattened."""
-    omitted = [name for name in (*list_omitted(spec), *list_omitted(given.training)) if name != "epochs"]
+    options = [name for name in list_omitted(given.training) if name not in ("epochs", "precision")]
     return {
-        "settings": settings | {"omitted": omitted},
-        "epochs": apply_default(given.training.epochs, 0),
+        "settings": settings | {"omitted": [*list_unset_options(spec), *options]},
+        "epochs": given.training.epochs or 0,
         "callbacks": sorted(type(each).__name__ for each in given.callbacks if type(each) in CALLBACKS.values()),
     }
 

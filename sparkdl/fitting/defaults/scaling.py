@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
@@ -27,12 +26,12 @@ REARRANGING = {"reshape", "permute", "transpose", "expand", "slice", "select", "
 
 def is_scaling_omitted(spec: DataSpec) -> bool:
     """Return whether the user has left the scaling of the features to the fit."""
-    return is_omitted(spec.scale) and keeps_stored_scaling(spec)
+    return spec.scale is None and keeps_stored_scaling(spec)
 
 
 def keeps_stored_scaling(spec: DataSpec) -> bool:
     """Return whether stored weights keep their scaling, because the user has set no other."""
-    return spec.scale == 1 and not spec.standardize and spec.mean is None
+    return spec.resolved_scale == 1 and not spec.standardize and spec.mean is None
 
 
 def find_scales(info: DataInfo, model: Model) -> Scales | None:
@@ -78,7 +77,7 @@ def scale_pixel_arrays(info: DataInfo) -> DataInfo:
             "1 / 255 for pixels from 0 to 255, or data.scale = 1 to keep the values."
         )
     assert isinstance(info.preprocess, Preprocess)
-    return replace(info, spec=spec, preprocess=replace(info.preprocess, scale=spec.scale))
+    return replace(info, spec=spec, preprocess=replace(info.preprocess, scale=spec.resolved_scale))
 
 
 def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:

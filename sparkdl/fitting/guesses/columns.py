@@ -33,7 +33,7 @@ class Columns:
 
     def complete(self, spec: DataSpec) -> DataSpec:
         """Return the spec with these decisions."""
-        options: dict[str, Any] = {"numbers": Number(), "standardize": False} if self.is_table else {}
+        options: dict[str, Any] = {"numbers": Number(), "standardize": None} if self.is_table else {}
         for key in ("ambiguous", "lenient"):
             if added := getattr(self, key):
                 options[key] = tuple(name for name in spec.features if name in (*getattr(spec, key), *added))

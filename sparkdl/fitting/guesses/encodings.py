@@ -71,7 +71,7 @@ class _Guess(NamedTuple):
 
 def declares_array(spec: DataSpec) -> bool:
     """Return whether the spec treats the features as one array, by setting `shape`, `mean`, `scale` or `image`."""
-    return bool(spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none")
+    return bool(spec.shape or spec.mean or spec.resolved_scale != 1.0 or spec.image != "none")
 
 
 def takes_guesses(spec: DataSpec, fields: Sequence[pa.Field]) -> bool:

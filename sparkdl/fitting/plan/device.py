@@ -13,7 +13,6 @@ import numpy as np
 
 from sparkdl._base.devices import Device
 from sparkdl._base.logs import inform
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import SettingSource
 from sparkdl.backends import Backend
 from sparkdl.backends.gpus import Gpus, find_gpus, may_have_gpus
@@ -135,6 +134,6 @@ def adapt_to_device(fit_spec: FitSpec, given: Training, plan: DevicePlan) -> Fit
     if not (plan.workload.batch_norms or model.net.sampled_table is not None):  # whose results follow the microbatches
         training = replace(training, microbatch_size=given.microbatch_size)
     is_exact = training.dtype != "float32" or get_traits(plan.workers.strategy).is_full_batch
-    if plan.setting == "cuda" and is_omitted(given.precision) and not is_exact:
+    if plan.setting == "cuda" and given.precision is None and not is_exact:
         training = replace(training, precision="auto")
     return replace(fit_spec, training=training)

@@ -10,13 +10,13 @@ import os
 import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from sparkdl._base.logs import inform, question
-from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.omissions import resolve_field
 from sparkdl._base.typing import Array
 from sparkdl.api.filesystem import resolve_read_path
 from sparkdl.api.model import TrainedModel
@@ -35,7 +35,7 @@ from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.reading import ReadingOptions
-from sparkdl.data.spec import SCALING, DataSpec
+from sparkdl.data.spec import SCALING, DataSpec, inherit_category_options
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, reraise_as
@@ -227,8 +227,11 @@ class StartingPoint:
             if source is not None:
                 source.tensors.clear()
 
-    def apply_saved_scaling(self, spec: DataSpec) -> DataSpec:
-        """Return the data spec with the saved model's feature and target scaling. Conflicts raise ConfigError."""
+    def apply_saved_scaling(self, spec: DataSpec, given: DataSpec) -> DataSpec:
+        """Return the data spec with the saved model's feature and target scaling. Conflicts raise ConfigError.
+
+        The model's options for categories replace the recipe's, but not those in the user's spec `given`.
+        """
         if self.checkpoint is not None and self.checkpoint.is_undescribed:  # its network predicts unscaled targets
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
@@ -239,11 +242,10 @@ class StartingPoint:
         if self.checkpoint is not None and spec.tags:
             spec = replace(spec, tags=self.known.spec.tags or spec.tags)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
-            spec = replace(spec, standardize=False)
-        defaults = {f.name: f.default for f in fields(DataSpec)}
+            spec = replace(spec, standardize=None)
         for name in SCALING:
-            old, new = getattr(self.known.spec, name), getattr(spec, name)
-            if new not in (old, defaults[name]):
+            old, new = resolve_field(self.known.spec, name), resolve_field(spec, name)
+            if new not in (old, resolve_field(DataSpec, name)):
                 raise ConfigError(
                     f"data.{name} is {new}, but the weights to start from were trained with {old}. "
                     f"Omit data.{name} to keep the model's scaling. To change the scaling, start from the model's "
@@ -251,8 +253,7 @@ class StartingPoint:
                 )
         targets = get_target_scaling(self.known, self.saved_network_config or {})
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **targets)
-        inherited = "min_category_count", "category_dropout", "statistics_budget_mb"
-        kept = apply_defaults(kept, **{name: getattr(self.known.spec, name) for name in inherited})
+        kept = inherit_category_options(kept, self.known.spec, given)
         known = self.known.preprocess
         if not isinstance(known, TableEncoder):
             return kept

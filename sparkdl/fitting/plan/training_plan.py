@@ -56,7 +56,7 @@ from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec, local_steps
 from sparkdl.train.callbacks.base import Callback
-from sparkdl.train.config import Training
+from sparkdl.train.config import ResolvedTraining
 
 log = logging.getLogger(__name__)
 
@@ -366,7 +366,7 @@ def _object_to_augmentation(fit_spec: FitSpec, info: DataInfo) -> list[Departure
     return [Departure(logging.WARNING, text) for text in fit_spec.augmenter.list_objections(has_real_targets, safe)]
 
 
-def _warn_of_empty_virtual_workers(training: Training) -> None:
+def _warn_of_empty_virtual_workers(training: ResolvedTraining) -> None:
     if training.virtual_workers is not None and training.virtual_workers > training.batch_size:
         question(
             log,

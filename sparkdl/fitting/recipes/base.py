@@ -125,7 +125,7 @@ class Recipe(ABC):
         if (unlabelled := getattr(loss, "ignore_index", None)) is None:
             unlabelled = get_label_kind(spec).get_ignored_label(spec)
         spec = replace(spec, dtype=given.training.dtype, unlabelled=unlabelled).with_target(loss.target)
-        spec = spec.restrict_labels(unwrap_loss(loss)).with_augmentations(given.training.augment)
+        spec = spec.restrict_labels(unwrap_loss(loss)).with_augmentations(given.training.resolved_augment)
         if spec.label is not None and not (task.needs_label or task.evaluates_label):
             raise ConfigError(f"The task {task.name!r} takes no label; got {spec.label!r}. Remove data.label.")
         spec = task.adapt_spec(attach_task(spec, task), has_validation_set)

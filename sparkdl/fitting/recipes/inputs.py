@@ -25,7 +25,7 @@ class InputRecipe:
 
     def choose_valid_fraction(self, spec: DataSpec, has_monitored_metric: bool) -> float:
         """Return the share of rows to hold out in place of a default one."""
-        return spec.valid_fraction
+        return spec.resolved_valid_fraction
 
     def specialize(self, recipe: Recipe, info: DataInfo) -> Recipe:
         """Return the recipe that replaces the default model's. Raise ConfigError if an option does not apply."""

@@ -6,14 +6,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl._base.omissions import suggest_defaults
 from sparkdl._base.sources import Decision, SettingSource
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.source.base import Source
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, set_default_category_count
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.fitting.defaults import networks, scaling
@@ -67,7 +66,7 @@ class PlainRecipe(Recipe):
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if self.name in SEQUENCE_NETWORKS and spec.columns:  # tokens that occur once train the embedding of new ones
-            return suggest_defaults(spec, min_category_count=2)
+            return set_default_category_count(spec, 2)
         return spec
 
     def takes_images(self, spec: DataSpec) -> bool:

@@ -213,7 +213,7 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     )
     start.release_tensors()
     run.settings = start.settings | flatten_settings(training=fit_spec.training)  # with the planned values
-    run.settings["data.valid_fraction"] = float(fit_spec.info.spec.valid_fraction)
+    run.settings["data.valid_fraction"] = float(fit_spec.info.spec.resolved_valid_fraction)
     del run.settings["model.weights"]
     # The settings keep the planned bound, so that a fit on other hosts can resume this one.
     training = replace(fit_spec.training, microbatch_size=microbatch_size)

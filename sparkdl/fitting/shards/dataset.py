@@ -18,7 +18,7 @@ from sparkdl._base.counting import show_count
 from sparkdl._base.device_jobs import ScoringOptions
 from sparkdl._base.devices import ASSIGN, Device, uses_torch
 from sparkdl._base.logs import inform
-from sparkdl._base.omissions import apply_defaults, is_omitted
+from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.api.inference.placement import place_job
 from sparkdl.api.registries import IMAGE_RULES
@@ -186,7 +186,7 @@ def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:
     is_open = (
         takes_rules and request.suits_large_batches and name_length_setting(settings.training) != "training.epochs"
     )
-    return None if is_open or request.recipe.chooses_epochs else settings.training.epochs
+    return None if is_open or request.recipe.chooses_epochs else settings.training.resolved_epochs
 
 
 def _may_hold_out(request: FitRequest, spec: DataSpec, start: StartingPoint) -> bool:
@@ -210,7 +210,7 @@ def adapt_to_columns(request: FitRequest) -> FitRequest:
 def prepare_spec(request: FitRequest) -> DataSpec:
     """Return the request's spec with the settings of the task and the recipe."""
     if request.encoding is not None:
-        return request.spec.with_augmentations(request.settings.training.augment)
+        return request.spec.with_augmentations(request.settings.training.resolved_augment)
     spec = holdout.fill_validation(request.spec, request.valid is not None) if request.spec.valid_time else request.spec
     return request.recipe.prepare_spec(spec, request.settings.resolved_components, request.valid is not None)
 
@@ -240,7 +240,7 @@ def _place_frozen_encoders(request: FitRequest, spec: DataSpec) -> tuple[Device,
     frozen = {name: kind.get_encoder() for name, kind in select_pretrained(spec.columns).items() if kind.is_frozen}
     if training.device == "cpu" or not frozen:
         return None
-    allows_float16 = is_omitted(training.precision) or training.precision == "auto"
+    allows_float16 = training.precision in (None, "auto")
     options = ScoringOptions(allows_float16, is_required=False)  # the driver embeds samples, and may have no GPU
     device, options = place_job(training.device, options, estimate_row_cost(spec, frozen, 0), request.data)
     if device == "cpu" and training.device == "cuda":
@@ -281,7 +281,7 @@ def _open_task_examples(
     request: FitRequest, spec: DataSpec, start: StartingPoint, stack: ExitStack, decisions: list[Decision]
 ) -> tuple[Source, DataSpec]:
     """Convert the input rows to the task's examples. Return them with their spec, whose encoders are loaded."""
-    precision = request.settings.training.precision
+    precision = request.settings.training.resolved_precision
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
     encoding = request.encoding and set_encoder_precision(request.encoding, precision)
@@ -290,7 +290,7 @@ def _open_task_examples(
     spec = task.describe_training_examples(rows, spec, start.read_previous_task()).with_reading(spec.reading)
     spec = start.match_task_state(spec)
     decisions.append(Decision(INFERRED, {"data": spec}))
-    spec = set_column_precision(load_encoders(start.apply_saved_scaling(spec)), precision)
+    spec = set_column_precision(load_encoders(start.apply_saved_scaling(spec, request.spec)), precision)
     if placed := _place_frozen_encoders(request, spec):
         spec = set_frozen_column_device(spec, *placed)
         start = replace(start, known=start.known and set_encoder_device(start.known, *placed, only_frozen=True))

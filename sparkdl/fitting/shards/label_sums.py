@@ -30,7 +30,7 @@ def sum_labels(
     The column groups are spread over several jobs if one job's partial sums would exceed JOB_VALUES values.
     """
     targets = len(statistics.targets.scales)
-    budget = shards.info.spec.statistics_budget_mb * 1e6 / len(statistics.groups) / measure_cell(targets)
+    budget = shards.info.spec.resolved_statistics_budget_mb * 1e6 / len(statistics.groups) / measure_cell(targets)
     empty = statistics.with_totals(CellSums.create_empty(targets, int(min(budget, NO_LIMIT // 2))))
     depth = choose_tree_depth(shards)
     groups = len(statistics.groups)

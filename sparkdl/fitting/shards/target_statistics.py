@@ -180,5 +180,5 @@ def _warn_of_dropped_cells(statistics: TargetStatistics, spec: DataSpec) -> None
             "the target statistics of %s exceed their share of data.statistics_budget_mb = %g, so their rarest values "
             "count as unseen. Raise the setting for a new model to keep them",
             ", ".join(names),
-            spec.statistics_budget_mb,
+            spec.resolved_statistics_budget_mb,
         )

@@ -79,7 +79,7 @@ class Rehearsal:
         """Fill in the batch size, the epochs and the augmentations that the user omitted, for `rows` rows per epoch."""
         if not self.model.model.loss.compared_rows:
             training = apply_defaults(training, batch_size=min(self.refit.batch_size, max(32, rows // MIN_STEPS)))
-        shortest = round(MIN_STEPS * min(training.batch_size / rows, 1))
+        shortest = round(MIN_STEPS * min(training.resolved_batch_size / rows, 1))
         training = apply_defaults(training, epochs=max(round(self._count_epochs(training)), shortest, 1))
         if self.refit.recipe is None:
             return training

@@ -184,7 +184,7 @@ class Updater:
             batch_size = max(32, min(rows // 16, 256), rows // 400)
             training = apply_defaults(training, batch_size=min(batch_size, self.refit.batch_size))
         steps = STEPS * min(len(self.fresh), MAX_STEP_FACTOR)
-        return apply_defaults(training, epochs=max(1, round(steps * min(training.batch_size / rows, 1))))
+        return apply_defaults(training, epochs=max(1, round(steps * min(training.resolved_batch_size / rows, 1))))
 
     def _choose_settings(
         self, model: TrainedModel, name: str, complete: Callable[[Training], Training], optimizer: Mapping[str, Any]
@@ -205,5 +205,5 @@ class Updater:
         if config.get_user_specified_section("optimizer") is None:
             settings["optimizer"] = optimizer
         if config.get_user_specified_section("schedule") is None:
-            settings["schedule"] = WarmUp(epochs=WARM_UP_SHARE * training.epochs, then=Cosine())
+            settings["schedule"] = WarmUp(epochs=WARM_UP_SHARE * training.resolved_epochs, then=Cosine())
         return settings

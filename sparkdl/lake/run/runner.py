@@ -19,7 +19,8 @@ from sparkdl._base.credentials import redact, redact_text
 from sparkdl._base.logs import inform, quiet_repeated_warnings
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
-from sparkdl.config import Config, to_dict
+from sparkdl.config import Config
+from sparkdl.config.load import to_full_dict
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import Cancelled, ConfigError, ConflictError, DataError, ModelFormatError, TrainingError
 from sparkdl.lake.adaptive.retention import extend_retention
@@ -136,7 +137,7 @@ class RetrainRun:
     def __post_init__(self) -> None:
         self.record: RunRecord = {"as_of": self.as_of, "began": format_current_utc_time()}
         self.phases = PhaseTimer()
-        self._settings = redact(to_dict(self.config))  # also registers the secrets, so that error messages mask them
+        self._settings = redact(to_full_dict(self.config))  # also registers the secrets, which errors then mask
         self._status = RegistryStatus()  # at the start of the run
         self._models: dict[str, TrainedModel] = {}
 

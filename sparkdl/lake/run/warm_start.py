@@ -16,7 +16,8 @@ from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.model_files import parse_data_info
-from sparkdl.config import Config, to_dict
+from sparkdl.config import Config
+from sparkdl.config.load import to_full_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.config.stored import complete_stored_config, drop_device_keys, to_stored_form
 from sparkdl.data import DataInfo
@@ -211,7 +212,8 @@ def plan_checkpoints(
     config: Config, registry: Registry, parent_version: Version | None, manifest: Manifest, fit_name: str = ""
 ) -> CheckpointPlan:
     """Plan the checkpoints of one of this run's fits, and delete those of runs with other data or settings."""
-    settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
+    # Credentials may rotate.
+    settings = {k: v for k, v in redact(to_full_dict(config)).items() if k not in IGNORED_SECTIONS}
     drop_device_keys(settings)
     data = manifest.to_json() | {"version": None}
     del data["file_ids"]  # the digests cover them

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Literal
 
 import numpy as np
 
 from sparkdl._base.fields import check_positive
-from sparkdl._base.omissions import allow_omitting, declare_omitted_names
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
@@ -20,7 +20,6 @@ CHUNK_QUERIES = 128  # that are ranked at once, so that memory grows only linear
 MIN_NORM = 1e-12
 
 
-@allow_omitting("group_size", dumps_omitted=True, equals_default=True)
 @dataclass(frozen=True)
 class InBatchContrastive(Loss):
     """Cross-entropy of picking each query's positive among a group of rows (InfoNCE; van den Oord et al. 2018).
@@ -48,23 +47,27 @@ class InBatchContrastive(Loss):
     Args:
         scale: Factor on the cosine similarities, the inverse of the temperature.
         group_size: Approximate number of rows that are compared with each other. `fit` divides each minibatch into
-            groups that do not depend on the number of workers. With None, the rows of an update form one group. If
-            omitted, the task "text_pairs" chooses None.
+            groups that do not depend on the number of workers. With None, the rows of an update form one group.
+            "auto" lets the task "text_pairs" choose None, and otherwise means 32.
     """
 
     scale: float = 20.0
-    group_size: int | None = GROUP_SIZE
-    _omitted: tuple[str, ...] = declare_omitted_names()
+    group_size: int | Literal["auto"] | None = "auto"
 
     def __post_init__(self) -> None:
         if not 0 < self.scale < math.inf:
             raise InvalidValueError(f"InBatchContrastive(scale={self.scale}): the scale must be finite and positive.")
-        if self.group_size is not None:
+        if self.group_size not in (None, "auto"):
             check_positive("InBatchContrastive", "group_size", self.group_size)
 
     @property
+    def resolved_group_size(self) -> int | None:
+        """The value of `group_size`, with the plain default in place of "auto"."""
+        return GROUP_SIZE if self.group_size == "auto" else self.group_size
+
+    @property
     def compared_rows(self) -> int:
-        return self.group_size or GROUP_SIZE
+        return self.resolved_group_size or GROUP_SIZE
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         if y.shape != z.shape[:2]:

@@ -14,7 +14,7 @@ from typing import Any, Literal
 from sparkdl import simulate
 from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.logs import question
-from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.omissions import PlainDefault, apply_default
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.topology import RankPlacement
@@ -49,7 +49,6 @@ log = logging.getLogger(__name__)
 COSTLY_MOMENTUM = 0.5
 
 
-@allow_omitting("period", "optimizer_state")
 @dataclass(frozen=True)
 class ModelAveraging(PeerStrategy):
     """Train replicas of the model independently, and average their weights periodically (local SGD).
@@ -85,10 +84,10 @@ class ModelAveraging(PeerStrategy):
         ConfigError: If two options are incompatible.
     """
 
-    period: int = field(default=8, metadata=COUNT)
+    period: int | None = field(default=None, metadata=COUNT)
     outer: OuterOptimizer = field(default_factory=Average)
     elastic: Elastic | None = None
-    optimizer_state: Literal["keep", "average", "reset"] = "keep"
+    optimizer_state: Literal["keep", "average", "reset"] | None = None
     statistics: Literal["average", "keep"] = "average"
     start_step: int = field(default=0, metadata=NATURAL)
     compressor: Compressor = field(default_factory=Uncompressed)
@@ -96,7 +95,9 @@ class ModelAveraging(PeerStrategy):
     through: Literal["peers", "driver"] = "peers"
     replicas: Literal["auto", "hosts", "workers"] = field(default="auto", kw_only=True)
     bits: Literal[4, 8, 16, 32] | None = field(default=None, kw_only=True)
-    _omitted: tuple[str, ...] = declare_omitted_names()
+
+    resolved_period = PlainDefault(8)
+    resolved_optimizer_state = PlainDefault("keep")
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -140,7 +141,7 @@ class ModelAveraging(PeerStrategy):
         return traits._replace(adapt_task=keep_stored_embedding_updates) if self.through == "driver" else traits
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        return self._simulate(self.period, self.optimizer_state, self.bits or EXACT_BITS)
+        return self._simulate(self.resolved_period, self.resolved_optimizer_state, self.bits or EXACT_BITS)
 
     def _simulate_fit(self, fit_spec: FitSpec, workers: int) -> simulate.SimulatedStrategy:
         # The simulation counts the smaller batches of a synchronous fit.
@@ -167,7 +168,7 @@ class ModelAveraging(PeerStrategy):
 
     def _count_replicas(self, fit_spec: FitSpec, workers: int, hosts: int) -> int:
         """Count the replicas that share the batch. If the user has tuned the rounds, 1 keeps its size."""
-        is_long = self.period > 2 * fit_spec.local_steps.max_period
+        is_long = self.resolved_period > 2 * fit_spec.local_steps.max_period
         if is_long or self.start_step or self.outer != Average() or not self._is_plain:
             return 1
         is_per_host = hosts and self._has_replica_per_host(fit_spec, hosts)
@@ -194,9 +195,10 @@ class ModelAveraging(PeerStrategy):
     def _resolve(self, fit_spec: FitSpec, replicas: int) -> RoundOptions:
         """Return the options of the rounds, with values for the omitted ones."""
         policy = fit_spec.local_steps
-        period = policy.choose_period(self.period, fit_spec.total_steps, replicas)
+        is_derived = self.period is None and policy.derives_options
+        period = derive_period(fit_spec, replicas) if is_derived else self.resolved_period
         is_shared = self.through == "driver" or (self._is_plain and needs_shared_optimizer_state(fit_spec, replicas))
-        state = policy.choose_optimizer_state(self.optimizer_state, is_shared)
+        state = apply_default(self.optimizer_state, "average") if is_shared else self.resolved_optimizer_state
         outer = self.outer
         if policy.derives_options and fit_spec.has_default_optimizer:
             outer = outer.fill_momentum(policy.derive_outer_momentum(period, fit_spec.total_steps, replicas))
@@ -227,7 +229,7 @@ class ModelAveraging(PeerStrategy):
                 policy.memories / (1 - momentum),
                 rounds,
             )
-        is_chosen = policy.choose_optimizer_state(self.optimizer_state, is_shared=True) != "average"
+        is_chosen = self.optimizer_state in ("keep", "reset")
         if replicas > 1 and is_chosen and needs_shared_optimizer_state(fit_spec, replicas):
             question(
                 log,

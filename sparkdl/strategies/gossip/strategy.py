@@ -16,7 +16,7 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._base.fields import COUNT, NATURAL, Interval
-from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.omissions import PlainDefault
 from sparkdl._base.typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
@@ -48,7 +48,6 @@ MAX_HOPS = 16  # exchanges for which a change of an embedding row spreads
 EVEN = 0.5  # a change has spread once the norm of the ranks' deviations is this fraction of an even share
 
 
-@allow_omitting("period")
 @dataclass(frozen=True)
 class Gossip(PeerStrategy):
     """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
@@ -86,14 +85,15 @@ class Gossip(PeerStrategy):
     topology: gossip.Topology = field(default_factory=gossip.OnePeerExponential)
     order: Literal["adapt_then_combine", "combine_then_adapt"] = "adapt_then_combine"
     push_sum: bool = False
-    period: int = field(default=1, metadata=COUNT)
+    period: int | None = field(default=None, metadata=COUNT)
     compressor: Compressor = field(default_factory=Uncompressed)
     rate: float = field(default=1.0, metadata={"within": Interval(0, 1, "(]")})
     listen: int = field(default=16, metadata=COUNT)
     asynchronous: bool = False
     seed: int = field(default=0, metadata=NATURAL)
     bits: Literal[16, 32] | None = field(default=None, kw_only=True)
-    _omitted: tuple[str, ...] = declare_omitted_names()
+
+    resolved_period = PlainDefault(1)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -127,7 +127,8 @@ class Gossip(PeerStrategy):
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        return self._simulate(self.period, _local_steps.count_vectors(self.bits or EXACT_BITS, shares_state=False))
+        vectors = _local_steps.count_vectors(self.bits or EXACT_BITS, shares_state=False)
+        return self._simulate(self.resolved_period, vectors)
 
     def _simulate_fit(self, fit_spec: FitSpec, workers: int) -> simulate.SimulatedStrategy:
         # The simulation counts the smaller batches of a synchronous fit.
@@ -165,15 +166,16 @@ class Gossip(PeerStrategy):
         return self._is_plain and _local_steps.needs_shared_optimizer_state(fit_spec, workers)
 
     def _choose_period(self, fit_spec: FitSpec, workers: int) -> int:
-        mixes_state = self._mixes_optimizer_state(fit_spec, workers)
-        is_default = self._is_plain and fit_spec.has_default_optimizer
-        return fit_spec.local_steps.choose_gossip_period(
-            self.period, fit_spec.total_steps, workers, mixes_state, is_default
-        )
+        """Return the period. For a user's optimizer, it is derived only if the state adds to the traffic."""
+        policy = fit_spec.local_steps
+        is_spaced = policy.spaces_gossip and self._is_plain and fit_spec.has_default_optimizer
+        if self.period is None and (is_spaced or self._mixes_optimizer_state(fit_spec, workers)):
+            return policy.derive_gossip_period(fit_spec.total_steps, workers)
+        return self.resolved_period
 
     def _count_replicas(self, fit_spec: FitSpec, workers: int, hosts: int) -> int:
         """Count the replicas that share the batch. If the user has tuned the exchanges, 1 keeps its size."""
-        is_free = self._is_plain and self.period <= fit_spec.local_steps.max_period
+        is_free = self._is_plain and self.resolved_period <= fit_spec.local_steps.max_period
         return workers if is_free else 1
 
     def _choose_bits(self, fit_spec: FitSpec, workers: int) -> int:

@@ -14,8 +14,8 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, config, nn
-from sparkdl._base.omissions import is_omitted
 from sparkdl.backends.base import TaskSlots
+from sparkdl.config.load import to_full_dict
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import resolve_arguments
 from sparkdl.fitting.arguments.settings import FitSettings
@@ -155,8 +155,8 @@ def test_a_dumped_configuration_keeps_the_omission_of_the_group_size(loss):
     data = {"train": "pairs", "features": ["query", "answer"], "task": "text_pairs", "columns": {"query": COLUMN}}
     given = config.from_dict({"data": data, "loss": {"name": "in_batch_contrastive", "scale": 10, **loss}})
     restored = config.from_dict(config.to_dict(given)).loss
-    assert restored == nn.InBatchContrastive(10, 32)
-    assert is_omitted(restored.group_size) == (not loss)
+    assert restored == nn.InBatchContrastive(10, **loss)
+    assert config.from_dict(to_full_dict(given)).loss == restored
 
 
 def test_a_worker_with_local_steps_compares_all_of_its_rows(caplog):
@@ -178,7 +178,7 @@ def test_a_worker_with_local_steps_compares_all_of_its_rows(caplog):
 )
 def test_some_settings_keep_fixed_groups(options):
     model = train(**options)
-    assert model.model.loss.group_size == 32
+    assert model.model.loss.resolved_group_size == 32
     assert model.settings["training.virtual_workers"].value == 2
 
 
@@ -193,7 +193,7 @@ def test_a_stored_model_and_a_checkpoint_keep_their_groups(group_size, tmp_path)
     first.save(tmp_path / "model")
     resumed = train(checkpoints=tmp_path / "checkpoints", training={"epochs": 2}, workers=2, **options)
     np.testing.assert_allclose(resumed.params, whole.params, atol=1e-9)
-    assert sparkdl.load(tmp_path / "model").model.loss.group_size == group_size
+    assert sparkdl.load(tmp_path / "model").model.loss.resolved_group_size == group_size
 
 
 def test_spark_shares_negatives_through_the_driver(spark):

@@ -16,7 +16,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl._base.codec.location import ConfigLocation
-from sparkdl._base.omissions import is_omitted
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, from_dict, load, to_dict
@@ -250,8 +249,8 @@ def test_an_edit_of_a_dumped_configuration_is_set_even_if_it_repeats_a_default()
     dumped["optimizer"] = {"name": "adam", "lr": 0.01}
     edited = from_dict(dumped)
     for config in (overridden, edited):
-        assert not is_omitted(config.training.settings.epochs)
-        assert is_omitted(config.training.settings.batch_size)
+        assert config.training.settings.epochs == 10
+        assert config.training.settings.batch_size is None
     assert edited.get_user_specified_section("optimizer") == Adam(lr=0.01)
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import get_type_hints
 
 from sparkdl._base.codec.annotations import list_config_keys, split_union
-from sparkdl.config import Config, from_dict, to_dict
+from sparkdl.config import Config, from_dict
+from sparkdl.config.load import to_full_dict
 
 REFERENCE = Path(__file__).resolve().parents[3] / "conf" / "reference.toml"
 
@@ -20,7 +21,8 @@ def test_reference_holds_the_defaults() -> None:
     required |= {"lake": {k: table["lake"][k] for k in ("partition", "path")}}
     required |= {"registry": {k: table["registry"][k] for k in ("path", "name")}}
     assert table["schedule"].pop("warmup_steps") == 0  # the reference names it; without it there is no WarmUp at all
-    given, default = (to_dict(from_dict(each)) | {"omitted": {}} for each in (table, required | {"optimizer": "adam"}))
+    tables = (table, required | {"optimizer": "adam"})
+    given, default = (to_full_dict(from_dict(each)) | {"omitted": {}} for each in tables)
     assert given == default
 
 

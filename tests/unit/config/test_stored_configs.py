@@ -13,7 +13,8 @@ from sparkdl import CheckpointPlan
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.backends import LocalBackend
 from sparkdl.cli.registry import _flatten_metadata
-from sparkdl.config import from_dict, to_dict
+from sparkdl.config import from_dict
+from sparkdl.config.load import to_full_dict
 from sparkdl.config.settings import describe_hyperparameter_changes, flatten_settings
 from sparkdl.lake import Registry
 from sparkdl.lake.adaptive.refit import has_model_changed
@@ -57,7 +58,7 @@ def remove_key(settings, path):
 
 
 def store(config, without=None):
-    settings = json.loads(json.dumps(to_dict(config)))
+    settings = json.loads(json.dumps(to_full_dict(config)))
     if without:
         remove_key(settings, without)
     return Version("000001", "", {"config": settings, "evaluation": {}})

@@ -135,7 +135,7 @@ def test_the_command_fine_tunes_a_model_of_pixels_with_its_scaling(standardizes,
     require_success("train", *options, *["--set", "data.standardize=true"] * standardizes, "--output", tmp_path / "a")
     require_success("train", *options, "--set", f"model.weights={tmp_path}/a", "--output", tmp_path / "b")
     first, second = (sparkdl.load(tmp_path / name).data for name in "ab")
-    assert first.spec.standardize == standardizes
+    assert first.spec.resolved_standardize == standardizes
     np.testing.assert_array_equal(second.preprocess.std, first.preprocess.std)
 
 

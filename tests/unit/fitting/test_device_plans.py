@@ -14,7 +14,6 @@ import sparkdl
 from sparkdl import Training, nn
 from sparkdl._base import devices
 from sparkdl._base.devices import AssignedDevice, DeviceSlot, find_device, require_device, use_device_slot
-from sparkdl._base.omissions import is_omitted
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.gpus import Gpus
 from sparkdl.backends.spark.gpus import GpuSettings, check_gpu_settings
@@ -118,9 +117,9 @@ def test_other_spellings_of_the_setting():
 
 
 def test_an_explicit_float32_stays_explicit():
-    assert is_omitted(Training.from_dict(Training(seed=1).to_dict()).precision)
-    assert not is_omitted(Training.from_dict(Training(precision="float32").to_dict()).precision)
-    assert is_omitted(apply_overrides("training", TrainingConfig(), {"seed": 1}).settings.precision)
+    assert Training.from_dict(Training(seed=1).to_dict()).precision is None
+    assert Training.from_dict(Training(precision="float32").to_dict()).precision == "float32"
+    assert apply_overrides("training", TrainingConfig(), {"seed": 1}).settings.precision is None
 
 
 def create_session(master="yarn", **settings):

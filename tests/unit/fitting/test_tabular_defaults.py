@@ -161,7 +161,7 @@ def test_fine_tuning_a_released_model_keeps_only_its_encodings():
     spec = {"features": ["a", "b", "color"], "label": "label"}
     task = plan(rows, spec, net="tabular", weights=weights)
     assert (task.optimizer.lr, task.training.epochs, task.training.batch_size) == (0.015, 30, 32)
-    assert (task.info.spec.category_dropout, task.info.spec.min_category_count) == (0, 1)
+    assert (task.info.spec.resolved_category_dropout, task.info.spec.resolved_min_category_count) == (0, 1)
     assert plan(rows, spec | {"category_dropout": 5.0}, net="tabular", weights=weights).info.spec.category_dropout == 5
 
 

@@ -89,7 +89,7 @@ def formula(outer: OuterOptimizer, x: float, means: Any, lr: float, workers: int
     v, seen = 0.0, []
     for mean in means:
         if isinstance(outer, optim.SlowMo):
-            v = outer.beta * v + (x - mean) / lr
+            v = outer.resolved_beta * v + (x - mean) / lr
             x = x - outer.alpha * lr * v
         elif isinstance(outer, optim.BMUF):
             mu = 1 - 1 / workers if outer.momentum is None else outer.momentum
@@ -97,8 +97,8 @@ def formula(outer: OuterOptimizer, x: float, means: Any, lr: float, workers: int
             x = x + v
         elif isinstance(outer, optim.DiLoCo):
             d = x - mean
-            v = outer.momentum * v + d
-            x = x - outer.lr * (d + outer.momentum * v)
+            v = outer.resolved_momentum * v + d
+            x = x - outer.resolved_lr * (d + outer.resolved_momentum * v)
         else:
             x = mean
         seen.append(x)

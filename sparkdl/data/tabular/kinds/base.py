@@ -114,7 +114,7 @@ class Kind:
     def __post_init__(self) -> None:
         check_fields(self)
         for name, limit in FIELD_LIMITS.items():
-            limits.check_limit(name, getattr(self, name, 0), limit)
+            limits.check_limit(name, getattr(self, name, None) or 0, limit)
 
     @property
     def list_length(self) -> int | None:

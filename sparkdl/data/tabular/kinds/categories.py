@@ -9,10 +9,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultInt
+from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.inputs import Input
 from sparkdl._base.limits import MAX_CATEGORY_BYTES
-from sparkdl._base.omissions import apply_default
+from sparkdl._base.omissions import PlainDefault, apply_default
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import fits_int64, get_element_type, is_number, is_text
 from sparkdl.data.io.normalize import (
@@ -51,7 +51,7 @@ class Category(Kind):
             "decimal-comma". That number and the text around it, such as 1.2 and "$#B", become two further inputs.
     """
 
-    min_count: int = field(default=OverridableDefaultInt(1), metadata=COUNT)
+    min_count: int | None = field(default=None, metadata=COUNT)
     size: int = field(default=0, metadata=NATURAL)
     hash: int = field(default=0, metadata=NATURAL)
     dim: int = field(default=0, metadata=NATURAL)
@@ -60,8 +60,7 @@ class Category(Kind):
     stored_dtype = "u8"
     drift_group: ClassVar[Literal["numbers", "categories", "others"]] = "categories"
     is_refitted = True
-    _omittable_fields = ("min_count",)
-    _dumps_omitted = True
+    resolved_min_count = PlainDefault(1)
 
     @property
     def has_vocabulary(self) -> bool:
@@ -127,8 +126,8 @@ class Category(Kind):
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         if stats.counts is None:
             return CategoryFeatureEncoder(column, None)
-        has_many = (self.min_count, self.size) == (1, 0) and len(stats.counts) > MANY_VALUES
-        default = max(stats.min_category_count if has_many else self.min_count, stats.min_stored_rows)
+        has_many = (self.resolved_min_count, self.size) == (1, 0) and len(stats.counts) > MANY_VALUES
+        default = max(stats.min_category_count if has_many else self.resolved_min_count, stats.min_stored_rows)
         min_count = default if column.origin else apply_default(self.min_count, default)
         vocabulary = Vocabulary.fit(stats.counts, min_count, self.size, stats.initial_vocabulary)
         return CategoryFeatureEncoder(column, vocabulary)
@@ -188,8 +187,7 @@ class Words(Categories):
             word needs 3 rows.
     """
 
-    min_count: int = field(default=OverridableDefaultInt(2), metadata=COUNT)
-
+    resolved_min_count = PlainDefault(2)
     drift_group = "others"
     noun = "string"
 

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.fields import NATURAL, OverridableDefaultInt, check_choice
-from sparkdl._base.omissions import apply_default
+from sparkdl._base.fields import NATURAL, check_choice
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
@@ -68,7 +67,7 @@ class Chat(GeneratingKind):
         head: Always true, because the pretrained model is the whole network.
         max_length: Maximum number of tokens in a row. Longer rows are counted in a warning, and are neither learned nor
             answered. 0 means the model's limit, up to 8,192, and a fit fails if over 1 % of the rows are longer.
-        lora_rank: Rank of the adapters.
+        lora_rank: Rank of the adapters. 0 means 8.
         max_new_tokens: Maximum number of tokens in a generated answer. If it is omitted, a fit raises it to the length
             of the longest training row.
         temperature: 0 generates the likeliest token. A positive value divides the logits, and draws among the 50
@@ -85,7 +84,7 @@ class Chat(GeneratingKind):
     tune: Literal["lora", "full"] = "lora"
     head: bool = True
     max_length: int = field(default=0, metadata=NATURAL)
-    lora_rank: int = field(default=OverridableDefaultInt(8), metadata=NATURAL)
+    lora_rank: int = field(default=0, metadata=NATURAL)
     joined: tuple[str, ...] = ()
     prompt_format: Literal["auto", "text", "chat"] = "auto"
 
@@ -94,16 +93,21 @@ class Chat(GeneratingKind):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "joined", tuple(self.joined))
-        if self.tune == "full":
-            object.__setattr__(self, "lora_rank", apply_default(self.lora_rank, 0))
         super().__post_init__()
         check_choice("Chat", "prompt_format", self.prompt_format, ("auto", "text", "chat"))
+
+    @property
+    def resolved_lora_rank(self) -> int:
+        """The rank of the adapters, or 0 without adapters."""
+        return self.lora_rank or (8 if self.tune == "lora" else 0)
 
     def _get_load_options(self) -> dict[str, Any]:
         return {"max_length": self.max_length or None, "head": "answers"}
 
     def inherit(self, trained: Chat) -> Chat:
-        names = (*GENERATION_OPTIONS, "prompt_format") if self.prompt_format == "auto" else GENERATION_OPTIONS
+        names = [*GENERATION_OPTIONS, "prompt_format"] if self.prompt_format == "auto" else [*GENERATION_OPTIONS]
+        if self.resolved_lora_rank == trained.resolved_lora_rank:  # a stored model spells out the default rank
+            names.append("lora_rank")
         return replace(self, **{name: getattr(trained, name) for name in names})
 
     def check_training_rows(self, notices: Mapping[str, int], rows: int, is_new: bool) -> None:

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultFloat, OverridableDefaultInt, check_choice
-from sparkdl._base.omissions import suggest_defaults
+from sparkdl._base.fields import COUNT, NATURAL, check_choice
+from sparkdl._base.omissions import apply_default
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
 from sparkdl.errors import ConfigError, InvalidValueError
 
@@ -29,8 +29,8 @@ class GeneratingKind(PretrainedKind):
     An option that is None keeps the pretrained model's own setting.
     """
 
-    max_new_tokens: int = field(default=OverridableDefaultInt(256), metadata=COUNT)
-    temperature: float = OverridableDefaultFloat(0.0)
+    max_new_tokens: int | None = field(default=None, metadata=COUNT)
+    temperature: float | None = None
     seed: int = field(default=0, metadata=NATURAL)
     num_beams: int | None = field(default=None, metadata=COUNT)
     length_penalty: float | None = None
@@ -42,14 +42,28 @@ class GeneratingKind(PretrainedKind):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice(type(self).__name__, "early_stopping", self.early_stopping, (None, False, True, "never"))
-        if not 0 <= self.temperature < math.inf:
+        if self.temperature is not None and not 0 <= self.temperature < math.inf:
             raise InvalidValueError(f"temperature must be finite and at least 0; got {self.temperature}. 0 is greedy.")
         for name, lowest in (("length_penalty", -math.inf), ("repetition_penalty", 0)):
             if (value := getattr(self, name)) is not None and not lowest < value < math.inf:
                 raise InvalidValueError(f"{name} must be finite and above {lowest}; got {value}. The usual value is 1.")
 
+    @property
+    def resolved_max_new_tokens(self) -> int:
+        """The maximum length of an answer. It defaults to an encoder-decoder model's own, and otherwise to 256."""
+        return int(self.build_search().max_new_tokens) if self._has_search else apply_default(self.max_new_tokens, 256)
+
+    @property
+    def resolved_temperature(self) -> float:
+        """The temperature. It defaults to an encoder-decoder model's own, and otherwise to 0."""
+        return float(self.build_search().temperature) if self._has_search else apply_default(self.temperature, 0.0)
+
+    @property
+    def _has_search(self) -> bool:
+        return self.is_loaded and self.get_encoder().is_encoder_decoder
+
     def with_encoder(self, encoder: Encoder) -> Self:
-        """Return a copy with the loaded model, whose generation settings fill the omitted length and temperature."""
+        """Return a copy with the loaded model. Raise ConfigError if that does not support the options."""
         if not encoder.is_encoder_decoder:
             if given := [name for name in SEARCH_OPTIONS if getattr(self, name) is not None]:
                 raise ConfigError(
@@ -58,9 +72,7 @@ class GeneratingKind(PretrainedKind):
             if self.tune == "full":
                 raise ConfigError(f'tune="full" needs an encoder-decoder model; got {self.encoder!r}. Use "lora".')
             return super().with_encoder(encoder)
-        own = encoder.build_search()
-        filled = suggest_defaults(self, max_new_tokens=own.max_new_tokens, temperature=own.temperature)
-        kind: Self = PretrainedKind.with_encoder(filled, encoder)
+        kind = super().with_encoder(encoder)
         kind.build_search()  # checks the combination
         return kind
 

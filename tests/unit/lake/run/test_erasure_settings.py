@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from sparkdl.config import from_dict, to_dict
+from sparkdl.config import from_dict
+from sparkdl.config.load import to_full_dict
 from sparkdl.lake import Registry
 from sparkdl.lake.erasure.settings import restore_config
 from tests.support.lakes import TABLES
@@ -19,5 +20,5 @@ def test_the_model_is_that_of_the_release_and_the_lake_is_current(path, tmp_path
     current = from_dict(TABLES, folder=str(tmp_path))
     restored, _ = restore_config(current, production, ["training.epochs"])
     assert list(restored.data.spec.features) == stored["data"]["features"]
-    assert to_dict(restored)["model"] == stored["model"]
+    assert to_full_dict(restored)["model"] == stored["model"]
     assert (restored.lake, restored.training.settings.epochs) == (current.lake, 2)
