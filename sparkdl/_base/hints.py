@@ -5,13 +5,9 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import ParamSpec, TypeVar
 
 from sparkdl._base.text import suggest_name
 from sparkdl.errors import InvalidTypeError
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 TYPO_CUTOFF = 0.8
 WITHOUT = "the call without it, because"
@@ -27,7 +23,7 @@ PRETRAINED_KEYWORDS = {
 }
 
 
-def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def explain_unsupported_keywords[**P, R](hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that explains unsupported keyword arguments, such as `fit(seed=3)`, in a TypeError.
 
     `hints` maps groups of such keywords, separated by spaces, to what the caller should write instead. A misspelled

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Literal, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, cast, runtime_checkable
 
 from sparkdl.comm import Transport, TransportOptions
 from sparkdl.comm.rendezvous import AllGather
@@ -14,16 +14,13 @@ from sparkdl.storage.files import Files
 LEAST_S, FACTOR = 30.0, 5.0  # a task may take LEAST_S, or FACTOR times the slowest earlier task if that is more
 ARRIVAL_S = 30.0  # default wait for an executor that a fit can do without
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
-
-class BroadcastRef(Protocol[T_co]):
+class BroadcastRef[T](Protocol):
     """A value that the driver has shared with the workers. It is pickled as a small reference."""
 
     @property
-    def value(self) -> T_co: ...
-    def read_once(self) -> T_co:
+    def value(self) -> T: ...
+    def read_once(self) -> T:
         """Return the broadcast value without caching it in the worker process."""
 
 
@@ -260,7 +257,7 @@ class Backend(Protocol):
             An object that reads, writes and lists files on that file system.
         """
 
-    def share(self, value: T) -> AbstractContextManager[BroadcastRef[T]]:
+    def share[T](self, value: T) -> AbstractContextManager[BroadcastRef[T]]:
         """Make `value` available to the workers until the returned context exits.
 
         Args:
@@ -270,7 +267,7 @@ class Backend(Protocol):
             A context manager that yields a reference. Workers read the object from its `value` attribute.
         """
 
-    def tree_aggregate(
+    def tree_aggregate[T](
         self,
         shards: Shards,
         fn: Callable[[ShardHandle], T],

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -37,8 +37,6 @@ from sparkdl.comm.descriptors import reserve_descriptors
 from sparkdl.comm.rendezvous import AllGather
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
-
-T = TypeVar("T")
 
 UNGUARDED = 64  # exit code of a child whose main script lacks the `__main__` guard
 PRELOADED = ["sparkdl.strategies", "sparkdl.fitting.fit"]  # imported once, by the fork server
@@ -77,7 +75,7 @@ class ProcessBackend(LocalBackend):
         return TaskSlots(None, within="host" if self._prepare is None else "cluster")  # it may switch namespaces
 
     @contextmanager
-    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
+    def share[T](self, value: T) -> Iterator[BroadcastRef[T]]:
         # Large arrays become memory-mapped files.
         if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES or get_security().encrypts_disks:
             with super().share(value) as held:

@@ -9,7 +9,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import TypeVar
 
 from sparkdl._base.devices import divide_device_slot
 from sparkdl.backends import base
@@ -22,8 +21,6 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.session import open_session_filesystem
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -83,7 +80,7 @@ class LocalBackend:
         return open_session_filesystem(path) if is_remote(path) else LocalFiles()
 
     @contextmanager
-    def share(self, value: T) -> Iterator[base.BroadcastRef[T]]:
+    def share[T](self, value: T) -> Iterator[base.BroadcastRef[T]]:
         """Share `value` with the worker threads, without copying it.
 
         Until the context exits, this thread's calls of `tree_aggregate` reuse their threads and scratch memory.
@@ -97,7 +94,7 @@ class LocalBackend:
         with _pools:
             yield _InProcessBroadcast(value)
 
-    def tree_aggregate(
+    def tree_aggregate[T](
         self,
         shards: base.Shards,
         fn: Callable[[ShardHandle], T],

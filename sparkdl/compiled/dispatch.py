@@ -19,7 +19,6 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import ModuleType
-from typing import ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -28,9 +27,6 @@ from sparkdl._base.logs import inform
 from sparkdl.compiled.fingerprint import hash_all_kernels, hash_compile_target
 from sparkdl.compiled.jit import KernelError
 from sparkdl.errors import InvalidValueError
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 log = logging.getLogger(__name__)
 _override: bool | None = None  # set by `use_compiled_kernels`
@@ -142,7 +138,7 @@ def pause_compiler() -> Iterator[None]:
         yield
 
 
-def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def dispatch_to[**P, R](module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Decorate a NumPy function so that its compiled version runs when compiled kernels are enabled.
 
     Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from sparkdl._base.typing import Array
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
@@ -13,8 +13,6 @@ from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.train import StepResult, StepStats, StepVector
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
-
-T = TypeVar("T")
 
 
 class ReducerSteps(WorkerSteps):
@@ -63,7 +61,7 @@ class CoreSteps(WorkerSteps):
         self._stop_requests = total.sums.num_stop_requests
         return total
 
-    def _communicate(self, fn: Callable[..., T], *args: Any) -> T:
+    def _communicate[T](self, fn: Callable[..., T], *args: Any) -> T:
         """Call a function, and count its time as communication."""
         started = time.perf_counter()
         result = fn(*args)

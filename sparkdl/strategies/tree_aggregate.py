@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import numpy as np
 
@@ -49,7 +48,6 @@ log = logging.getLogger(__name__)
 DRIVER_BYTES_PER_S = 120e6
 STAGE_S = 0.1
 
-_T = TypeVar("_T")
 # The weights, the rows if they are divided by tokens, and `dz` by shard.
 _StepInputs = tuple[BroadcastRef[Array], BroadcastRef[Array] | None, BroadcastRef[list[Array]] | None]
 
@@ -218,7 +216,7 @@ class _TreeAggregateTrainer(DriverSteps):
         rest = np.concatenate([rows for _, rows in parts])
         return sum((sums for sums, _ in parts), negatives.evaluate_groups(self._loop.task.metrics, rest))
 
-    def _gather(self, fn: Callable[[ShardHandle], _T], pace: AdaptiveTimeout) -> list[_T]:
+    def _gather[T](self, fn: Callable[[ShardHandle], T], pace: AdaptiveTimeout) -> list[T]:
         """Return the results of `fn` in the order of the shards."""
         results = self._backend.tree_aggregate(self._shards, lambda h: {h.part: fn(h)}, operator.or_, 1, pace)
         return [results[part] for part in sorted(results)]

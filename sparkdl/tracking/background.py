@@ -7,14 +7,11 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from sparkdl._base.credentials import redact_text
 from sparkdl._base.logs import inform
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class BackgroundQueue:
@@ -29,7 +26,7 @@ class BackgroundQueue:
         """Queue a function without waiting for it. An exception is logged as a warning."""
         self._calls.put(function)
 
-    def submit_and_wait(self, function: Callable[[], T], timeout_s: float) -> T:
+    def submit_and_wait[T](self, function: Callable[[], T], timeout_s: float) -> T:
         """Queue a function and wait for its result. Raise `concurrent.futures.TimeoutError` after `timeout_s`."""
         future: Future[T] = Future()
 

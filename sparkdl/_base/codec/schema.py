@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass
-from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, cast, get_args, get_origin
 
 from sparkdl._base.codec.annotations import (
     LISTS,
@@ -35,8 +35,6 @@ from sparkdl._base.lazy import LazyRegistry
 from sparkdl._base.omissions import resolve_field
 from sparkdl._base.text import match_name
 from sparkdl.errors import ConfigError, InvalidValueError
-
-T = TypeVar("T")
 
 
 class NotSerializableError(InvalidValueError):
@@ -198,7 +196,7 @@ class Schema:
         where.check_nesting_depth(value)
         return self.convert(target_type, value, where)
 
-    def build_dataclass(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
+    def build_dataclass[T](self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
         """Construct a dataclass from a mapping.
 
         Args:
@@ -370,7 +368,7 @@ class Schema:
                 continue
         raise location.build_value_error(describe_type(annotation, python=location.python), value)
 
-    def _construct_dataclass(
+    def _construct_dataclass[T](
         self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], location: ConfigLocation
     ) -> T:
         """Instantiate a dataclass from parsed field values, including nested dataclasses with flattened keys."""

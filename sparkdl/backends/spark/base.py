@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from pyspark.sql import SparkSession
@@ -57,7 +57,6 @@ from sparkdl.storage.files import Files
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 REBUILDS = 2  # times that lost shards are rewritten within one job
 RETRIES = 3  # retries of a job with a hung worker
@@ -103,7 +102,7 @@ class BaseSparkBackend(ABC):
         read_security(spark)  # from now on, `get_security` also knows a Spark Connect session
 
     @abstractmethod
-    def broadcast_value(self, value: T) -> SharedValue[T]:
+    def broadcast_value[T](self, value: T) -> SharedValue[T]:
         """Broadcast a value to Spark tasks. Return a reference that is valid until its `destroy` method is called."""
 
     @abstractmethod
@@ -111,7 +110,7 @@ class BaseSparkBackend(ABC):
         """Return a tracker that can monitor and cancel the Spark jobs that this thread starts."""
 
     @abstractmethod
-    def run_aggregation_job(
+    def run_aggregation_job[T](
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         """Run one Spark job that maps `fn` over the data shards and tree-reduces with `plus`, without retries."""
@@ -125,7 +124,7 @@ class BaseSparkBackend(ABC):
         """Return the cluster's number of Spark task slots, or None if that cannot be queried during training."""
 
     @abstractmethod
-    def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
+    def run_tasks[T](self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         """Return fn(0), ..., fn(count - 1), each computed by one task. Spark's exceptions propagate."""
 
     @property
@@ -280,7 +279,7 @@ class BaseSparkBackend(ABC):
             yield
 
     @contextmanager
-    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
+    def share[T](self, value: T) -> Iterator[BroadcastRef[T]]:
         """Broadcast `value` to the Spark tasks while the context is open."""
         scopes = self._retained[threading.get_ident()]
         with ExitStack() as stack:
@@ -290,7 +289,7 @@ class BaseSparkBackend(ABC):
                 yield stack.enter_context(self._broadcast(value))
 
     @contextmanager
-    def _broadcast(self, value: T) -> Iterator[BroadcastRef[T]]:
+    def _broadcast[T](self, value: T) -> Iterator[BroadcastRef[T]]:
         """Broadcast a whole value, whether or not its arrays are retained, and destroy the broadcast on exit."""
         shared = self.broadcast_value(value)
         try:
@@ -301,7 +300,7 @@ class BaseSparkBackend(ABC):
             except SPARK_ENDED as e:  # as after Ctrl-C; raising it would hide the real exception
                 log.info("could not destroy a broadcast: %s", e)
 
-    def tree_aggregate(
+    def tree_aggregate[T](
         self,
         shards: Shards,
         fn: Callable[[ShardHandle], T],

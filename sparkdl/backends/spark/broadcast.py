@@ -12,7 +12,7 @@ import weakref
 from collections import OrderedDict, deque
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 from pyspark.sql import SparkSession
@@ -33,21 +33,20 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T_co = TypeVar("T_co", covariant=True)
 
 MAX_KEPT = 8  # unpickled values that a worker keeps
 HEAP_SHARE = 0.6  # of a JVM's heap, that a broadcast can take beside Spark's own objects
 LARGE_BYTES = 256 << 20  # any heap that Spark accepts holds a smaller broadcast
 
 
-class SharedValue(Protocol[T_co]):
+class SharedValue[T](Protocol):
     """A small, picklable reference to a value that executors can read."""
 
     @property
-    def value(self) -> T_co:
+    def value(self) -> T:
         """The shared value, cached in the worker process."""
 
-    def read_once(self) -> T_co:
+    def read_once(self) -> T:
         """Return the broadcast value without caching it in the worker process."""
 
     def destroy(self) -> None:

@@ -7,7 +7,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,8 +16,6 @@ from sparkdl.comm.transport import errors
 from sparkdl.comm.transport.base import SendHandle, Transport, reduce_into
 from sparkdl.comm.transport.frames import Header, check_buffer, describe_operation
 from sparkdl.comm.transport.options import TransportOptions
-
-T = TypeVar("T")
 
 
 def in_process_group(size: int, options: TransportOptions | None = None) -> list[Transport]:
@@ -158,7 +156,7 @@ class InProcessTransport(Transport):
         if self._group.failure is not None:
             raise self._relay_failure(self._group.failure, peer, describe_operation(operation_name, peer, tag, buf))
 
-    def _wait_for_queue_item(
+    def _wait_for_queue_item[T](
         self, source: queue.SimpleQueue[T | None], operation_name: str, peer: int, tag: int, buf: Array
     ) -> T:
         """Wait for the next message or acknowledgement from a peer thread, and return it.

@@ -70,7 +70,7 @@ def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame, *, checks
     else:
         stamp, lag, is_local = quote_column(join.event_time), F.lit(0), False
         now, time = _read_numbers(quote_column(join.time), clock), _read_numbers(stamp, clock)
-        join.check_units(*(df.agg(F.min(each), F.max(each)).head() for df, each in ((rows, now), (events, time))))
+        join.check_units(*(df.agg(F.min(each), F.max(each)).collect()[0] for df, each in ((rows, now), (events, time))))
 
     members = {f"field{i}": name for i, name in enumerate(fields)}
     events = events.select(

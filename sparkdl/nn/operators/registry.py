@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,8 +14,6 @@ from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.layer import Ctx, Layer, Params
 
 OPERATORS: dict[str, Callable[..., Any]] = {}
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Run(NamedTuple):
@@ -37,7 +35,7 @@ class Run(NamedTuple):
         return self.ctx.rng
 
 
-def register(*aliases: str) -> Callable[[F], F]:
+def register[F: Callable[..., Any]](*aliases: str) -> Callable[[F], F]:
     """Return a decorator that registers a function under its name without underscores at the ends, and its aliases."""
 
     def add(function: F) -> F:

@@ -16,7 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from threading import Barrier, BrokenBarrierError
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -28,8 +28,6 @@ from sparkdl.nn.model import BatchLossTotals, Objective
 from sparkdl.nn.step_plan import StepPlan
 from sparkdl.ops.matmul import can_share_products
 
-T = TypeVar("T")
-U = TypeVar("U")
 LossFunction = Callable[[Array], tuple[float, float, Array]]  # outputs z -> loss, weight, dz
 THREADS_ENV_VAR = "OMP_NUM_THREADS"  # Spark sets it to spark.task.cpus in Python workers
 LEAST_ROWS = 8  # per thread
@@ -110,7 +108,7 @@ class MinibatchThreadPool:
             futures = [self._pool.submit(_call_with_errstate, np.geterr(), predict, part) for part in others]
             return np.concatenate([predict(own), *(future.result() for future in futures)])
 
-    def parallel_map(self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
+    def parallel_map[T, U](self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
         """Map `function` over `items` in parallel, preserving their order."""
         return map(function, items) if self._pool is None else self._pool.map(inherit_kernels(function), items)
 

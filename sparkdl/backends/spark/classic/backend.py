@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from pyspark import RDD
 from pyspark.sql import SparkSession
@@ -44,8 +44,6 @@ from sparkdl.spark.waits import watch_jobs
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 
 class SparkBackend(BaseSparkBackend):
     """Runs training jobs in a classic Spark session, over a persisted RDD with one entry per data shard.
@@ -76,13 +74,13 @@ class SparkBackend(BaseSparkBackend):
         """Whether a Python process outlives its task."""
         return str(self._conf.get("spark.python.worker.reuse", "true")).strip().lower() == "true"
 
-    def broadcast_value(self, value: T) -> SharedValue[T]:
+    def broadcast_value[T](self, value: T) -> SharedValue[T]:
         return share_with_tasks(self._spark, value)
 
     def create_job_tracker(self) -> SparkJobTracker:
         return SparkJobTracker(self._context)
 
-    def run_aggregation_job(
+    def run_aggregation_job[T](
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         assert isinstance(shards.kept, ShardLocationRdd)
@@ -91,7 +89,7 @@ class SparkBackend(BaseSparkBackend):
         handles = apply_profile(shards.kept.rdd, gpus.profile).mapPartitions(avoid_task_input_delay)
         return tree_sum(handles.map(gpus.bind(fn, count)), plus, depth)
 
-    def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
+    def run_tasks[T](self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         gpus = self.request_gpus(count)
         numbers = apply_profile(self._context.parallelize(range(count), count), gpus.profile)
         self._context.setJobDescription(description)

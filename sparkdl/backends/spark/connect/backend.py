@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import SparkSession
@@ -51,7 +51,6 @@ from sparkdl.spark.waits import WaitMonitor, watch_jobs
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # Limit on the values embedded in one job's closure. The server temporarily holds about a dozen copies, so 50 MB would
 # exhaust its default 1 GiB heap.
@@ -80,7 +79,7 @@ class ConnectBackend(BaseSparkBackend):
         """The server's `spark.driver.maxResultSize` in bytes, or None if unlimited."""
         return parse_size(read_setting(self._spark, "spark.driver.maxResultSize", "1g")) or None
 
-    def broadcast_value(self, value: T) -> ConnectBroadcastValue[T]:
+    def broadcast_value[T](self, value: T) -> ConnectBroadcastValue[T]:
         # A job may refer to all enclosed values.
         self._enclosed = [shared for shared in self._enclosed if shared.inline_payload_size]
         room = ENCLOSED_BYTES - sum(shared.inline_payload_size for shared in self._enclosed)
@@ -99,7 +98,7 @@ class ConnectBackend(BaseSparkBackend):
     def create_job_tracker(self) -> ConnectJobTracker:
         return ConnectJobTracker(self._spark)
 
-    def run_aggregation_job(
+    def run_aggregation_job[T](
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         """Run one tree aggregation job, in the same reduction order as a classic session."""
@@ -115,7 +114,7 @@ class ConnectBackend(BaseSparkBackend):
         sums: list[T] = [value for _, value in unpickle_from_arrow_batches(values.toArrow().to_batches())]
         return functools.reduce(plus, sums)
 
-    def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
+    def run_tasks[T](self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         gpus = self.request_gpus(count)
         call = partial(_call_for_each_task_index, gpus.bind(fn, count))
         results = self._spark.range(0, count, 1, count).mapInArrow(call, VALUES, profile=gpus.profile)
