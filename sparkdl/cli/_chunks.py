@@ -34,7 +34,7 @@ def chunk_files(
         return windows.append_column(source, windows[chunker.names[0]])
 
     def read_windows(file: DataFile, _: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        return map(split, replace(files, _files=[file]).batches())
+        return map(split, replace(files, data_files=[file]).batches())
 
     schema = split(pa.RecordBatch.from_pylist([], files.schema)).schema
     return replace(files, schema=schema, _read=read_windows), output

@@ -75,7 +75,7 @@ def write_local_predictions(
     stored = {field.name.removeprefix(ORIGINAL): field.metadata for field in files.schema if ORIGINAL in field.name}
     fields = [pa.field(header.get(name, name), types[name], metadata=stored.get(name)) for name in names]
     schema = pa.schema(fields, files.schema.metadata)
-    uris = [Path(file.path).absolute().as_uri() for file in files._files]
+    uris = [Path(file.path).absolute().as_uri() for file in files.data_files]
     markers = list_marker_columns(list(types), inputs)
     require_earlier_predictions(identify(output.path), uris, markers, (), keeps_input={*inputs} <= {*names})
     unseen = Counter[str]()
@@ -111,7 +111,7 @@ def write_local_table(
     table: pa.Table, inputs: Sequence[str], sources: Sequence[FileDataset], output: PredictionOutputOptions, pins: Pins
 ) -> None:
     """Write predictions that were computed from the columns `inputs` of `sources`, and that have rows of their own."""
-    uris = [Path(file.path).absolute().as_uri() for files in sources for file in files._files]
+    uris = [Path(file.path).absolute().as_uri() for files in sources for file in files.data_files]
     require_earlier_predictions(identify(output.path), uris, list_marker_columns(table.column_names, inputs), ())
     schema = pa.schema([(f.name, to_spark_compatible_type(f.type)) for f in table.schema])
     batches = (

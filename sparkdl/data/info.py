@@ -321,7 +321,7 @@ def encode_out_of_fold(info: DataInfo, stored: Array) -> Array:
 def encode_keys(info: DataInfo, stored: Array, *, out_of_fold: bool) -> Array:
     """Return the folds and the keys (1 + J, N) of stored features, without the work of the other network inputs."""
     assert isinstance(info.preprocess, TableEncoder)
-    return info.preprocess._encode_keys(stored, out_of_fold)
+    return info.preprocess.encode_keys(stored, out_of_fold)
 
 
 def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:

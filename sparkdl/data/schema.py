@@ -122,7 +122,7 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
 
 def _has_targets(spec: DataSpec) -> bool:
     """Return whether rows are read for training or evaluation, as opposed to prediction."""
-    return spec.label is not None or spec._target_maker is not None
+    return spec.label is not None or spec.target_maker is not None
 
 
 def advise_on_header(wanted: Collection[str], names: Collection[str], *, is_suspected: bool = False) -> str:
@@ -292,11 +292,11 @@ def _choose_scalar_column_storage(spec: DataSpec, arrow_types: list[pa.DataType]
 
 def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     """Choose how to read and store the targets: one column, several columns, or a list column for multi-label."""
-    if spec._target_maker is not None:
+    if spec.target_maker is not None:
         no_rows = pa.record_batch({name: pa.nulls(0, schema.field(name).type) for name in spec.required_columns})
-        made = tuple(spec._target_maker.make_targets(no_rows, spec).schema.names)
+        made = tuple(spec.target_maker.make_targets(no_rows, spec).schema.names)
         field = StorageField(made, "scalars", "float64", (len(made),), largest=get_max_float(spec.dtype))
-        if not spec._target_maker.copies_features or spec.image != "none":
+        if not spec.target_maker.copies_features or spec.image != "none":
             return field
         features = _choose_feature_storage(spec, schema)
         return field if features.table else replace(features, dtype="float64", keep=False, largest=field.largest)

@@ -57,12 +57,12 @@ class _RestrictedLoss(Protocol):
     """A `sparkdl.nn.Loss` that does not take all targets."""
 
     @property
-    def _domain(self) -> str: ...
+    def target_domain(self) -> str: ...
 
     @property
-    def _has_domain(self) -> bool: ...
+    def has_target_domain(self) -> bool: ...
 
-    def _find_invalid_targets(self, y: Array) -> Array: ...
+    def find_invalid_targets(self, y: Array) -> Array: ...
 
 
 @dataclass(frozen=True)
@@ -382,7 +382,7 @@ class DataSpec:
         return None if isinstance(self.task, str | Mapping | None) else self.task.to_json()
 
     @property
-    def _target_maker(self) -> _NamedTask | None:
+    def target_maker(self) -> _NamedTask | None:
         """The attached task if it computes the targets in place of a label column, and otherwise None."""
         return None if isinstance(self.task, str | Mapping | None) or self.task.needs_label else self.task
 
@@ -390,13 +390,18 @@ class DataSpec:
         """Return a spec for which a row is invalid if its label is outside the domain of `loss`."""
         if getattr(loss, "pads_targets", False) and not self.pads_labels:
             return self.pad_labels(1).restrict_labels(loss)
-        restricted = loss if loss._has_domain else None
+        restricted = loss if loss.has_target_domain else None
         return self if restricted is self._loss else replace(self, _loss=restricted)
 
     @property
     def pads_labels(self) -> bool:
         """Whether the label column holds lists of varying length, which are padded with -100."""
         return self._label_length is not None or self.has_steps
+
+    @property
+    def label_length(self) -> int | None:
+        """The least length to which lists of labels are padded, or None if they have one length."""
+        return self._label_length
 
     def pad_labels(self, length: int) -> DataSpec:
         """Return a copy whose lists of labels may vary in length.
@@ -653,7 +658,7 @@ class DataSpec:
         Raises:
             ConfigError: If the label is not set, `num_shards` is below 1, or validation data is specified twice.
         """
-        if self.label is None and self._target_maker is None:
+        if self.label is None and self.target_maker is None:
             raise ConfigError("data.label is required to train or evaluate. Set it to the target column.")
         if num_shards < 1:
             raise ConfigError(f"The number of shards must be at least 1; got {num_shards}.")
@@ -665,7 +670,7 @@ class DataSpec:
 
     def for_scoring(self) -> DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
-        spec = self if self._target_maker is None else replace(self, task=None)
+        spec = self if self.target_maker is None else replace(self, task=None)
         spec = spec.with_augmentations(())
         spec = spec if spec.reading.folds_units else spec.with_reading(spec.reading._replace(folds_units=True))
         unsplit = replace(spec, valid_fraction=0.0, valid_column=None, valid_time=None, valid_gap=None, _cutoff=None)

@@ -25,7 +25,7 @@ LossSums = tuple[Tensor, Tensor]  # the weighted sum of the losses, and the sum 
 
 _FORWARD_PASSES: dict[type | str, Callable[..., Any]] = {}
 _TAKES_ROWS: set[Callable[..., Any]] = set()
-_ARITHMETIC = ("forward", "_compute_outputs", "backward", "__call__", "compute_losses_and_grads", "build_class_weights")
+_ARITHMETIC = ("forward", "compute_outputs", "backward", "__call__", "compute_losses_and_grads", "build_class_weights")
 
 
 def lowers[T: Callable[..., Any]](*kinds: type | str, takes_rows: bool = False) -> Callable[[T], T]:

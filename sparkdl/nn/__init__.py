@@ -8,8 +8,8 @@ from sparkdl.nn.summary import summary
 if TYPE_CHECKING:
     from sparkdl._base.inputs import Input
     from sparkdl._base.typing import Array, Shape
-    from sparkdl.nn._autodiff.layers import apply_layer
-    from sparkdl.nn._autodiff.traced import stop_gradient
+    from sparkdl.nn.autodiff.layers import apply_layer
+    from sparkdl.nn.autodiff.traced import stop_gradient
     from sparkdl.nn.containers.checkpointed import Checkpointed
     from sparkdl.nn.containers.graph import Graph, Node
     from sparkdl.nn.containers.operator_graph import OperatorGraph

@@ -20,8 +20,8 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn._autodiff.passes import TracedPass, list_parameters
-from sparkdl.nn._autodiff.traced import Traced
+from sparkdl.nn.autodiff.passes import TracedPass, list_parameters
+from sparkdl.nn.autodiff.traced import Traced
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.param_tree import ParamTree

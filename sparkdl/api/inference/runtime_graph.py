@@ -127,7 +127,7 @@ class RuntimeGraph(OperatorGraph):
             return [y[None] if 1 not in y.shape else y.squeeze(y.shape.index(1))[None] for y in outputs]
         return outputs
 
-    def _compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: Any) -> list[Any]:
+    def compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: Any) -> list[Any]:
         if run.ctx.train:
             self.refuse()
         if not len(inputs[0]):

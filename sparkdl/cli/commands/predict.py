@@ -257,7 +257,7 @@ def _score_without_spark(
         if in_place:
             output = keep_input(output, list(map_copied_columns(files.schema.names)), files.choices)
         elif output.single_file:
-            require_other_file(output, args.data, (file.path for file in files._files))
+            require_other_file(output, args.data, (file.path for file in files.data_files))
         if args.chunk:
             from sparkdl.cli._chunks import chunk_files
 

@@ -16,7 +16,7 @@ from sparkdl.data.event_join.plan import DAY, EventJoin
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings, null_mask, parse_times, trim_and_mask_missing
-from sparkdl.data.io.zones import _attach_zone, normalize_zone, to_naive_local_time
+from sparkdl.data.io.zones import attach_zone, normalize_zone, to_naive_local_time
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 
@@ -123,13 +123,13 @@ def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Ar
         return values.cast(pa.int64()), values, 0
     if not is_text(values.type):
         local = values.cast(pa.timestamp("us"))
-        return _attach_zone(local, zone).cast(pa.int64()), local, (DAY - 1) * pa.types.is_date(values.type)
+        return attach_zone(local, zone).cast(pa.int64()), local, (DAY - 1) * pa.types.is_date(values.type)
     texts = trim_and_mask_missing(values, plan.NO_TIME)
     parsed = parse_times(pc.if_else(pc.match_substring_regex(texts, plan.ISO_TIME), texts, None), "UTC")
     if parsed.null_count > texts.null_count:
         raise DataError(plan.BAD_TIME.format(name) + repr(texts.filter(parsed.is_null()).drop_null()[0].as_py()))
     has_offset = pc.match_substring_regex(texts, plan.UTC_OFFSET)
-    micros = pc.if_else(has_offset, parsed.cast(pa.int64()), _attach_zone(parsed, zone).cast(pa.int64()))
+    micros = pc.if_else(has_offset, parsed.cast(pa.int64()), attach_zone(parsed, zone).cast(pa.int64()))
     is_date = pc.match_substring_regex(texts, plan.ISO_DATE).fill_null(False).to_numpy(zero_copy_only=False)
     return micros, pc.if_else(has_offset, to_naive_local_time(parsed, zone), parsed), (DAY - 1) * is_date
 

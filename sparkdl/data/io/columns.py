@@ -15,11 +15,11 @@ from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text, map_leaf_types
 from sparkdl.data.io.image_columns import read_images
 from sparkdl.data.io.normalize import (
-    _standardize_strings,
     decode_arrow_encodings,
     null_mask,
     nullify_oversized_strings,
     parse_floats_recording_invalid,
+    standardize_strings,
     to_numpy_vector,
     trim_and_mask_missing,
 )
@@ -109,7 +109,7 @@ def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: 
     for name, target, value_format in zip(field.columns, targets, formats, strict=True):
         parsed = values = get_decoded_column(batch, name)
         if is_text(values.type) or pa.types.is_null(values.type):
-            values = _standardize_strings(name, trim_and_mask_missing(values, ("",)), value_format, problems)
+            values = standardize_strings(name, trim_and_mask_missing(values, ("",)), value_format, problems)
             parsed = parse_floats_recording_invalid(name, values, problems)
         target[:] = y = to_numpy_vector(parsed, target.dtype)
         _record_non_finite_rows(field, name, y[:, None], values, problems)

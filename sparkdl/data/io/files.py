@@ -142,7 +142,7 @@ class FileDataset:
     schema: pa.Schema
     all_names: Sequence[str]
     choices: reader_options.SavedReaderSettings
-    _files: Sequence[DataFile]
+    data_files: Sequence[DataFile]
     _read: Callable[[DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
     # The columns to which `read_files` gives another type on Spark.
     spark_types: Mapping[str, pa.DataType] = dataclasses.field(default_factory=dict)
@@ -165,8 +165,8 @@ class FileDataset:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
-        scope = ONE_FILE if len(self._files) > 1 else None
-        batches = chain.from_iterable(self._lenient.check(self._read_file(f), f.name, scope) for f in self._files)
+        scope = ONE_FILE if len(self.data_files) > 1 else None
+        batches = chain.from_iterable(self._lenient.check(self._read_file(f), f.name, scope) for f in self.data_files)
         return self._lenient.check(batches, "the files") if scope else batches
 
     def _read_file(self, file: DataFile) -> Iterator[pa.RecordBatch]:
@@ -303,16 +303,16 @@ def _add_stored_columns(dataset: FileDataset) -> FileDataset:
             yield pa.record_batch(columns | {ORIGINAL + name: column for name, column in columns.items()})
 
     def widen(kind: pa.DataType) -> pa.DataType:
-        is_shared = pa.types.is_dictionary(kind) and len(dataset._files) > 1
+        is_shared = pa.types.is_dictionary(kind) and len(dataset.data_files) > 1
         return pa.dictionary(pa.int32(), kind.value_type, kind.ordered) if is_shared else kind
 
     def list_levels(file: DataFile, schema: pa.Schema) -> dict[str, dict[str, Any] | None]:
         return list_index_levels(schema, lambda: sum(map(len, dataset._read(file, schema.names[:1]))))
 
-    names = [name for name in dataset.schema.names if name not in dataset._files[0].partitions]
-    heads = (next(dataset._read(file, names), pa.record_batch([])) for file in dataset._files)
+    names = [name for name in dataset.schema.names if name not in dataset.data_files[0].partitions]
+    heads = (next(dataset._read(file, names), pa.record_batch([])) for file in dataset.data_files)
     schemas = [batch.schema for batch in heads]
-    levels = {file.name: list_levels(file, schema) for file, schema in zip(dataset._files, schemas, strict=True)}
+    levels = {file.name: list_levels(file, schema) for file, schema in zip(dataset.data_files, schemas, strict=True)}
     index = list({name: None for each in levels.values() for name, level in each.items() if not is_row_number(level)})
     fields = [*dataset.schema, *(pa.field(name, pa.int64()) for name in index if name not in dataset.schema.names)]
     retyped = []
@@ -340,7 +340,7 @@ def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None
     return replace(
         dataset,
         schema=resolve(first.slice(0, 0)).schema,
-        _files=[replace(dataset._files[0], partitions={})],  # stands for all, since `_read` gives every row
+        data_files=[replace(dataset.data_files[0], partitions={})],  # stands for all, since `_read` gives every row
         _read=lambda *_: map(resolve, dataset.batches()),
         spark_types={name: kind for name, kind in dataset.spark_types.items() if name not in located},
     )

@@ -75,7 +75,7 @@ def find_present_values(values: pa.Array | pa.ChunkedArray, skip_blank: bool) ->
     return np.asarray(values.is_valid())
 
 
-def _standardize_strings(name: str, texts: pa.Array, value_format: str, problems: InvalidRowCollector) -> pa.Array:
+def standardize_strings(name: str, texts: pa.Array, value_format: str, problems: InvalidRowCollector) -> pa.Array:
     """Rewrite trimmed strings in `value_format` as plain numbers or ISO 8601 times, and leave the others as they are.
 
     The missing markers of text files become null. An empty `value_format` changes nothing.

@@ -66,7 +66,7 @@ def to_naive_local_time(instants: pa.Array, zone: str) -> pa.Array:
         return pa.array(local, pa.timestamp("us"))
 
 
-def _attach_zone(local: pa.Array, zone: str) -> pa.Array:
+def attach_zone(local: pa.Array, zone: str) -> pa.Array:
     """Convert naive timestamps to timezone-aware ones. They stay naive if Arrow lacks the zone."""
     try:
         pc.assume_timezone(pa.array([0], local.type), zone, ambiguous="earliest", nonexistent="latest")

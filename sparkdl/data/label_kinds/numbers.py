@@ -60,8 +60,8 @@ class Numbers(LabelKind):
         spec = batch.spec
         name = batch.storage.name
         rows = batch.rows
-        if batch.storage.kind == "list" and spec._label_length is not None:
-            padded = _pad_lists(get_decoded_column(rows, name), spec._label_length, LABEL_PADDING)
+        if batch.storage.kind == "list" and spec.label_length is not None:
+            padded = _pad_lists(get_decoded_column(rows, name), spec.label_length, LABEL_PADDING)
             rows = pa.record_batch({name: padded})
         if batch.storage.kind in ("list", "vector", "scalars"):
             y, batch.storage = read_columns_as_matrix(batch.storage, rows, batch.problems)
@@ -101,10 +101,10 @@ def _check_domain(batch: LabelBatch, y: Array) -> None:
     if loss is None:
         return
     usable = np.flatnonzero(~batch.problems.bad)
-    rows = usable[loss._find_invalid_targets(y[usable].astype(batch.spec.dtype))]
+    rows = usable[loss.find_invalid_targets(y[usable].astype(batch.spec.dtype))]
     if len(rows):
         example = y[rows[0]].tolist() if y.shape[1] > 1 else y[rows[0], 0]
-        reason = f"{OUTSIDE_DOMAIN} ({type(loss).__name__} needs {loss._domain})"
+        reason = f"{OUTSIDE_DOMAIN} ({type(loss).__name__} needs {loss.target_domain})"
         batch.problems.add(", ".join(batch.storage.columns), reason, rows, example)
 
 

@@ -26,7 +26,7 @@ def get_label_kind(spec: DataSpec) -> LabelKind:
         return kind
     if spec.task_name == MULTITASK:
         return MIXED
-    if spec._target_maker is not None:
+    if spec.target_maker is not None:
         return NUMBERS
     if spec.tags:
         return TAG_SETS

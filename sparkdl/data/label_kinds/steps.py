@@ -76,7 +76,7 @@ class Steps(Positions):
         may_convert = _reads_texts(spec) and (is_text(kind) or pa.types.is_nested(kind))
         if not (may_convert or is_text(element) or is_number(element) or pa.types.is_null(element)):
             raise build_type_error(names[0], schema, "tagging needs a list of classes", CONVERSION)
-        return StorageField(names, "steps", "str", (spec._label_length or 1,))
+        return StorageField(names, "steps", "str", (spec.label_length or 1,))
 
     def read(self, batch: LabelBatch) -> pa.Array:
         """Serialize each row's tags as a JSON list, with null at ignored steps, and record the invalid rows."""

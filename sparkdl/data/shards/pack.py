@@ -325,7 +325,7 @@ class _ShardFormatConverter:
         return records.view(raw)[:, None]
 
     def _read_target_column(self, rows: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
-        if (task := self.spec._target_maker) is not None:
+        if (task := self.spec.target_maker) is not None:
             rows = task.make_targets(rows, self.spec)
         is_validation = bool(self._is_validation)
         corrections = self._packing._corrections
@@ -348,7 +348,7 @@ class _ShardFormatConverter:
     ) -> tuple[pa.RecordBatch, Array]:
         spec = self.spec
         # A label that only the metrics read must affect neither the split nor the minibatches.
-        is_label_unused = spec._target_maker is not None and spec._target_maker.evaluates_label
+        is_label_unused = spec.target_maker is not None and spec.target_maker.evaluates_label
         decoder = self._describe_payloads()
         content = x
         if spec.ambiguous:

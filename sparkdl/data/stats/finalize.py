@@ -29,7 +29,7 @@ from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.data.stats.label_checks import check_class_labels
 from sparkdl.data.stats.label_stats import LabelSummary
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
-from sparkdl.data.tabular.identifiers import _warn_of_identifiers_in_array
+from sparkdl.data.tabular.identifiers import warn_of_identifiers_in_array
 from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.tabular.warnings import find_suspicious_columns, warn_of_empty_features
@@ -81,7 +81,7 @@ def build_data_info(
         chat.check_training_rows(stats.truncated, stats.rows, is_new=preprocess is None)
     for name, kind in spec.columns.items():
         if isinstance(kind, Text) and is_new and spec.label is not None:
-            kind._check_cuts(name, stats.truncated, stats.rows)
+            kind.check_cuts(name, stats.truncated, stats.rows)
     stats._log_notices(packing)
     if (text := format_row_errors(stats, packing)) is not None:
         sizes = {shape: each.rows for (name, shape), each in stats.sizes.items() if name == packing.features.name}
@@ -97,7 +97,7 @@ def build_data_info(
     if preprocess is None:  # skew matters little for the single pass of an evaluation
         _warn_of_uneven_shard_sizes(handles, spec, placement or Placement.from_rank_count(len(handles)))
     if preprocess is None and packing.features.kind == "scalars":
-        _warn_of_identifiers_in_array(packing.features.columns, packing.features.column_dtypes)
+        warn_of_identifiers_in_array(packing.features.columns, packing.features.column_dtypes)
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.resolved_scale, stats.moments, shape)

@@ -226,9 +226,9 @@ class TableEncoder:
         encoded = np.concatenate(parts, axis=1)
         if self.statistics is None:
             return encoded
-        return self.statistics.append(encoded, self._encode_keys(records, out_of_fold))
+        return self.statistics.append(encoded, self.encode_keys(records, out_of_fold))
 
-    def _encode_keys(self, x: Array, out_of_fold: bool) -> Array:
+    def encode_keys(self, x: Array, out_of_fold: bool) -> Array:
         """Return the folds and the keys (1 + J, N) that the target statistics give stored rows (N,)."""
         assert self.statistics is not None
         x = self._view_records(x)

@@ -15,7 +15,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists, trim_and_mask_missing
 from sparkdl.data.io.quantities import count_time_units, is_time_span
 from sparkdl.data.io.values import SERIAL
-from sparkdl.data.io.zones import _attach_zone, to_naive_local_time
+from sparkdl.data.io.zones import attach_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.companions import add_companions
 from sparkdl.data.tabular.kinds.base import EncodedCategories, Kind, Markers
@@ -153,7 +153,7 @@ def place_in_zone(days: Array, written: pa.Array, zone: str) -> tuple[Array, Arr
     if zone in UTC_NAMES or is_number(written.type) or getattr(written.type, "tz", None):
         return days, offsets
     local = pa.array((np.nan_to_num(days) * DAY).round().astype(np.int64), pa.timestamp("us"))
-    shifts = read_utc_offsets(_attach_zone(local, zone))
+    shifts = read_utc_offsets(attach_zone(local, zone))
     if is_text(written.type):
         shifts *= ~np.asarray(pc.match_substring_regex(written.cast(pa.large_string()), UTC_OFFSET).fill_null(False))
     return days - shifts, offsets + shifts

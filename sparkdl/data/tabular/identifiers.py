@@ -30,7 +30,7 @@ def declare_integer_categories(spec: DataSpec, schema: pa.Schema) -> DataSpec:
     return replace(spec, columns={**categories, **spec.columns}) if categories else spec
 
 
-def _warn_of_identifiers_in_array(names: Sequence[str], dtypes: Sequence[str]) -> None:
+def warn_of_identifiers_in_array(names: Sequence[str], dtypes: Sequence[str]) -> None:
     """Warn about the integer identifiers among columns that form one numeric array."""
     for name, dtype in zip(names, dtypes, strict=True):
         if dtype.startswith("int") and IDENTIFIER_NAME.search(name):

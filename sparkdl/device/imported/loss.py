@@ -23,7 +23,7 @@ CONTEXT = Ctx(rng=np.random.default_rng(0))
 
 @lowers(GraphLoss)
 def _sum_graph_loss(loss: GraphLoss, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) -> LossSums:
-    y = _shape_targets(loss, y, z.shape[1], c)
+    y = shape_targets(loss, y, z.shape[1], c)
     if len(z) and not loss.trims_padding:
         return _sum_rows(loss, z, y, w, c)
     total, weight = z[:0].sum().double(), z.new_zeros((), dtype=torch.float64)
@@ -52,7 +52,7 @@ def _sum_rows(loss: GraphLoss, z: Tensor, y: Tensor, w: Tensor | None, c: Pass) 
     return (shares * losses).sum(), (w * weights.detach()).sum()
 
 
-def _shape_targets(loss: GraphLoss, y: Tensor, length: int, c: Pass) -> Tensor:
+def shape_targets(loss: GraphLoss, y: Tensor, length: int, c: Pass) -> Tensor:
     """Return the targets in the graph's shape. Lists get the `length` of the outputs."""
     if not loss.pads_targets:
         return y.reshape(len(y), *get_counted_graph(loss).inputs[-1].shape)

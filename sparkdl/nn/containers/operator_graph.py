@@ -14,8 +14,8 @@ import numpy as np
 from sparkdl._base.inputs import Input, Inputs, concatenate_padded
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import TracedPass
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn.autodiff.passes import TracedPass
+from sparkdl.nn.autodiff.traced import stop_gradient
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec
@@ -224,7 +224,7 @@ class OperatorGraph(Layer):
             return []
         sources = [step.args[0][1:] for step in convolutions]
         run = Run(Ctx(rng=np.random.default_rng(0), keep=False), next(iter(p.values())).dtype)
-        values = self._bind_values(p, [np.zeros((2, *x.shape)) for x in self.inputs], run.dtype)
+        values = self.bind_values(p, [np.zeros((2, *x.shape)) for x in self.inputs], run.dtype)
         steps = [step for step in self.steps if step.operator != "assert_async"]
         Interpreter(remove_unused_steps(steps, sources), sources).run(values, run)
         names = []
@@ -321,7 +321,7 @@ class OperatorGraph(Layer):
             z = concatenate_padded([self.forward(p, x[rows], ctx)[0] for rows in groups])
             return z[np.argsort(np.concatenate(groups))], trace
         inputs = split_inputs(self.inputs, trace.trace_input(x) if ctx.keep else x)
-        ys = self._compute_outputs(p, inputs, Run(ctx, dtype), trace)
+        ys = self.compute_outputs(p, inputs, Run(ctx, dtype), trace)
         return trace.finish(join_outputs(self.outputs, ys)), trace
 
     def group_for_inference(self, x: Array, max_values: int | None = None) -> list[list[int]]:
@@ -338,11 +338,11 @@ class OperatorGraph(Layer):
     def _pairs_positions(self) -> bool:
         return not self.steps or any(step.operator in PAIRING for step in self.steps)  # another runtime may hide them
 
-    def _compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: TracedPass) -> list[Any]:
+    def compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: TracedPass) -> list[Any]:
         """Run the steps on separate inputs, and record the new buffers in `trace`."""
         ctx, dtype = run
-        values = self._bind_values(trace.trace_parameters(p) if ctx.keep else p, inputs, dtype)
-        if not ctx.train and ctx.rng is None and self._is_random_in_evaluation:
+        values = self.bind_values(trace.trace_parameters(p) if ctx.keep else p, inputs, dtype)
+        if not ctx.train and ctx.rng is None and self.is_random_in_evaluation:
             run = Run(replace(ctx, rng=np.random.default_rng(0)), dtype)
         frozen: frozenset[str] = getattr(p, "constants", frozenset())
         old = {v.name: values[v.name] for v in self._buffers}
@@ -398,7 +398,7 @@ class OperatorGraph(Layer):
             values[variable.name] = read_buffer(variable, stored, _resolve(variable.dtype, dtype))
         return values
 
-    def _bind_values(self, p: Params, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
+    def bind_values(self, p: Params, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
         """Return the variables and the inputs by name, in the types that the steps expect."""
         return self._bind_variables(p, dtype) | self._bind_inputs(inputs, dtype)
 
@@ -453,7 +453,7 @@ class OperatorGraph(Layer):
         return [v for v in self.variables if v.role != "parameter"]
 
     @cached_property
-    def _is_random_in_evaluation(self) -> bool:
+    def is_random_in_evaluation(self) -> bool:
         others = (step for branch in self.branches if not branch.train for step in branch.steps)
         return any(map(is_random, (*self.steps, *others)))
 

@@ -41,23 +41,23 @@ class Layer1D(Layer):
 
     @property
     @abstractmethod
-    def _equivalent_2d_layer(self) -> Layer:
+    def equivalent_2d_layer(self) -> Layer:
         """The 2D layer that does the work."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._equivalent_2d_layer.out_shape(self._to_image_shape(in_shape))[1:]
+        return self.equivalent_2d_layer.out_shape(self._to_image_shape(in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         self._to_image_shape(x.shape[1:])
-        y, cache = self._equivalent_2d_layer.forward(self._to_2d_params(p), x[:, None], ctx)
+        y, cache = self.equivalent_2d_layer.forward(self._to_2d_params(p), x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        dx = self._equivalent_2d_layer.backward(self._to_2d_params(p), cache, dy[:, None], self._to_2d_params(g), ctx)
+        dx = self.equivalent_2d_layer.backward(self._to_2d_params(p), cache, dy[:, None], self._to_2d_params(g), ctx)
         return dx[:, 0]
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.estimate_cost(self._to_image_shape(in_shape))
+        return self.equivalent_2d_layer.estimate_cost(self._to_image_shape(in_shape))
 
     def _to_image_shape(self, in_shape: Shape) -> Shape:
         return sequence_to_image_shape(type(self).__name__, in_shape)
@@ -69,7 +69,7 @@ class Layer1D(Layer):
 
 def to_2d_layer(layer: Layer1D) -> Layer:
     """Return the layer that computes the same on images of height 1."""
-    return layer._equivalent_2d_layer
+    return layer.equivalent_2d_layer
 
 
 def require_channel_axis(layer: Layer, in_shape: Shape) -> Shape:

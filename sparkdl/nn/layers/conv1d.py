@@ -24,12 +24,12 @@ class _Convolution1D(Layer1D):
         for name in ("kernel", "stride", "dilation"):
             check_positive(type(self).__name__, name, getattr(self, name))
         try:
-            _ = self._equivalent_2d_layer
+            _ = self.equivalent_2d_layer
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._equivalent_2d_layer.declare_params(self._to_image_shape(in_shape))
+        specs = self.equivalent_2d_layer.declare_params(self._to_image_shape(in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def _to_2d_params(self, params: Params) -> Params:
@@ -69,7 +69,7 @@ class Conv1D(_Convolution1D):
     padding_mode: PaddingMode = "zeros"
 
     @property
-    def _equivalent_2d_layer(self) -> Conv2D:
+    def equivalent_2d_layer(self) -> Conv2D:
         padding: Padding = (0, 0), (self.dilation * (self.kernel - 1), 0)
         if self.padding != "causal":
             padding = to_2d_padding(self.padding)
@@ -119,7 +119,7 @@ class Conv1DTranspose(_Convolution1D):
     init: Initializer = HeNormal()
 
     @property
-    def _equivalent_2d_layer(self) -> Conv2DTranspose:
+    def equivalent_2d_layer(self) -> Conv2DTranspose:
         return Conv2DTranspose(
             self.filters,
             (1, self.kernel),
@@ -158,7 +158,7 @@ class MaxPool1D(Layer1D):
         _check_pool_options(self)
 
     @property
-    def _equivalent_2d_layer(self) -> MaxPool2D:
+    def equivalent_2d_layer(self) -> MaxPool2D:
         return MaxPool2D(*_to_2d_pool_options(self), self.ceil_mode, (1, self.dilation))
 
 
@@ -186,7 +186,7 @@ class AvgPool1D(Layer1D):
         _check_pool_options(self)
 
     @property
-    def _equivalent_2d_layer(self) -> AvgPool2D:
+    def equivalent_2d_layer(self) -> AvgPool2D:
         return AvgPool2D(*_to_2d_pool_options(self), self.ceil_mode, self.count_include_pad)
 
 
@@ -200,6 +200,6 @@ def _check_pool_options(layer: MaxPool1D | AvgPool1D) -> None:
     check_positive(name, "size", layer.size)
     check_positive(name, "stride", layer.size if layer.stride is None else layer.stride)
     try:
-        _ = layer._equivalent_2d_layer
+        _ = layer.equivalent_2d_layer
     except ValueError as e:
         raise InvalidValueError(str(e).replace("Pool2D", "Pool1D")) from None

@@ -286,7 +286,7 @@ class AdaptiveAvgPool1D(Layer1D):
         check_positive("AdaptiveAvgPool1D", "size", self.size)
 
     @property
-    def _equivalent_2d_layer(self) -> AdaptiveAvgPool2D:
+    def equivalent_2d_layer(self) -> AdaptiveAvgPool2D:
         return AdaptiveAvgPool2D((1, self.size))
 
 
@@ -306,7 +306,7 @@ class AdaptiveMaxPool1D(Layer1D):
         check_positive("AdaptiveMaxPool1D", "size", self.size)
 
     @property
-    def _equivalent_2d_layer(self) -> AdaptiveMaxPool2D:
+    def equivalent_2d_layer(self) -> AdaptiveMaxPool2D:
         return AdaptiveMaxPool2D((1, self.size))
 
 

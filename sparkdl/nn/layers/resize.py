@@ -36,19 +36,19 @@ class ZeroPad2D(CopyLayer):
     padding: int | Pair | Pads = 1
 
     def __post_init__(self) -> None:
-        _parse_border_sizes("ZeroPad2D", self.padding)
+        parse_border_sizes("ZeroPad2D", self.padding)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image_shape("ZeroPad2D", in_shape)
-        rows, cols = _parse_border_sizes("ZeroPad2D", self.padding)
+        rows, cols = parse_border_sizes("ZeroPad2D", self.padding)
         return in_shape[0] + sum(rows), in_shape[1] + sum(cols), in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        return pad2d(x, _parse_border_sizes("ZeroPad2D", self.padding)), None
+        return pad2d(x, parse_border_sizes("ZeroPad2D", self.padding)), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return crop2d(dy, _parse_border_sizes("ZeroPad2D", self.padding))
+        return crop2d(dy, parse_border_sizes("ZeroPad2D", self.padding))
 
 
 @dataclass(frozen=True)
@@ -64,11 +64,11 @@ class Crop2D(ViewLayer):
     crop: int | Pair | Pads = 1
 
     def __post_init__(self) -> None:
-        _parse_border_sizes("Crop2D", self.crop)
+        parse_border_sizes("Crop2D", self.crop)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image_shape("Crop2D", in_shape)
-        rows, cols = _parse_border_sizes("Crop2D", self.crop)
+        rows, cols = parse_border_sizes("Crop2D", self.crop)
         h, w = in_shape[0] - sum(rows), in_shape[1] - sum(cols)
         if min(h, w) < 1:
             raise InvalidValueError(
@@ -79,10 +79,10 @@ class Crop2D(ViewLayer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        return crop2d(x, _parse_border_sizes("Crop2D", self.crop)), None
+        return crop2d(x, parse_border_sizes("Crop2D", self.crop)), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return pad2d(dy, _parse_border_sizes("Crop2D", self.crop))
+        return pad2d(dy, parse_border_sizes("Crop2D", self.crop))
 
 
 @dataclass(frozen=True)
@@ -165,7 +165,7 @@ class UpSample2D(Layer):
         return to_height_width("UpSample2D: scale", self.scale)
 
 
-def _parse_border_sizes(layer: str, sides: Padding) -> Pads:
+def parse_border_sizes(layer: str, sides: Padding) -> Pads:
     """Normalize a border size to ((top, bottom), (left, right)). Raise ValueError if it is invalid."""
     try:
         if isinstance(sides, str):

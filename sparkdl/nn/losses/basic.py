@@ -13,7 +13,7 @@ import numpy as np
 from sparkdl._base.fields import check_above_zero
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
-from sparkdl.nn._autodiff.losses import differentiate_loss
+from sparkdl.nn.autodiff.losses import differentiate_loss
 from sparkdl.nn.layer import check_interface_implemented
 from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_class_weights, validate_class_weights
 from sparkdl.ops.activation import sigmoid
@@ -59,17 +59,17 @@ class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
         return None
 
     @property
-    def _domain(self) -> str:
+    def target_domain(self) -> str:
         """The targets that the loss takes, such as "targets >= 0", or "" if it takes all finite ones."""
         return ""
 
     @property
-    def _has_domain(self) -> bool:
-        """Whether `_domain` applies. A user's subclass may take further targets, such as -1 for an unknown one."""
-        return bool(self._domain) and type(self).__module__.startswith("sparkdl.")
+    def has_target_domain(self) -> bool:
+        """Whether `target_domain` applies. A user's subclass may take other targets, such as -1 for an unknown one."""
+        return bool(self.target_domain) and type(self).__module__.startswith("sparkdl.")
 
-    def _find_invalid_targets(self, y: Array) -> Array:
-        """Return a mask (N,) of the rows of y (N, T) that are outside `_domain`."""
+    def find_invalid_targets(self, y: Array) -> Array:
+        """Return a mask (N,) of the rows of y (N, T) that are outside `target_domain`."""
         return np.zeros(len(y), bool)
 
     def _list_heads(self) -> list[Head]:
@@ -320,13 +320,13 @@ class BinaryCrossEntropy(ElementwiseLoss):
     """
 
     from_logits = True
-    _domain = "targets in [0, 1]"
+    target_domain = "targets in [0, 1]"
 
-    def _find_invalid_targets(self, y: Array) -> Array:
+    def find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(~((y >= 0) & (y <= 1)).all(axis=1))  # also finds NaN
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
-        bad = np.flatnonzero(self._find_invalid_targets(y.reshape(-1, 1)))
+        bad = np.flatnonzero(self.find_invalid_targets(y.reshape(-1, 1)))
         if bad.size:
             raise InvalidValueError(
                 f"BinaryCrossEntropy takes targets in [0, 1]; got {y.flat[bad[0]]} ({bad.size} invalid in the batch). "

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._base.fields import check_not_negative
 from sparkdl._base.typing import Array, Label, Shape
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn.autodiff.traced import stop_gradient
 from sparkdl.nn.losses.basic import Loss, SoftmaxCrossEntropy, resolve_sample_weights, valid_label_mask
 from sparkdl.nn.losses.class_weights import ClassWeights, resolve_class_weights, validate_class_weights
 

@@ -18,8 +18,8 @@ from sparkdl._base.fields import check_fields
 from sparkdl._base.inputs import LABEL_PADDING
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import TracedPass
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn.autodiff.passes import TracedPass
+from sparkdl.nn.autodiff.traced import stop_gradient
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.losses.basic import Loss, check_target_count, resolve_sample_weights
@@ -78,40 +78,40 @@ class GraphLoss(Loss):
     @property
     def pads_targets(self) -> bool:
         """Whether the targets are lists of varying length, which are filled up with -100."""
-        return self._graph.inputs[-1].varying_axis is not None
+        return self.operator_graph.inputs[-1].varying_axis is not None
 
     @cached_property
-    def _graph(self) -> OperatorGraph:
+    def operator_graph(self) -> OperatorGraph:
         """The graph. A mean that is not over the rows has its counts as further outputs."""
         graph = cast(OperatorGraph, self.graph)
         return add_counts(graph) if self.is_batch_mean and not self.is_sum else graph
 
-    def _list_differentiated_outputs(self) -> list[int]:
+    def list_differentiated_outputs(self) -> list[int]:
         """Return the positions of the network's outputs that get a gradient."""
-        reached = {self._graph.outputs[0].name}
-        for step in reversed(self._graph.steps):
+        reached = {self.operator_graph.outputs[0].name}
+        for step in reversed(self.operator_graph.steps):
             if step.name in reached and step.operator not in WITHOUT_GRADIENT:
                 reached.update(iter_references(step.args))
-        return [i for i, y in enumerate(self._graph.inputs[:-1]) if y.name in reached]
+        return [i for i, y in enumerate(self.operator_graph.inputs[:-1]) if y.name in reached]
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         # A loss gets no generator. Its arguments change with every step, and are the same after resuming.
-        is_random = self._graph._is_random_in_evaluation
+        is_random = self.operator_graph.is_random_in_evaluation
         rng = np.random.default_rng([zlib.crc32(a.tobytes()) for a in (z, y)]) if is_random else None
         if not self.trims_padding:
-            return self._differentiate(z, y, w, rng)
-        y = self._shape_targets(y, z)
+            return self.differentiate_outputs(z, y, w, rng)
+        y = self.shape_targets(y, z)
         w = resolve_sample_weights(w, len(z))
         lengths = ((y != LABEL_PADDING) * np.arange(1, y.shape[1] + 1)).max(axis=1, initial=0)
         total, weight, dz = 0.0, 0.0, np.zeros_like(z)
         for n in np.unique(lengths[lengths > 0]):
             rows = lengths == n
-            part, share, dz[rows, :n] = self._differentiate(z[rows, :n], y[rows, :n], w[rows], rng)
+            part, share, dz[rows, :n] = self.differentiate_outputs(z[rows, :n], y[rows, :n], w[rows], rng)
             total += part
             weight += share
         return total, weight, dz
 
-    def _differentiate(
+    def differentiate_outputs(
         self, z: Array, y: Array, w: Array | None, rng: np.random.Generator | None
     ) -> tuple[float, float, Array]:
         rows = len(z)
@@ -125,8 +125,8 @@ class GraphLoss(Loss):
                 'With sample weights, the loss must return one value per row; got one number. Use reduction="none".'
             )
         trace = TracedPass()
-        inputs = [*split_outputs(self._graph.inputs[:-1], trace.trace_input(z)), self._shape_targets(y, z)]
-        losses, weights, *counts = self._graph._compute_outputs({}, inputs, Run(Ctx(rng=rng), z.dtype), trace)
+        inputs = [*split_outputs(self.operator_graph.inputs[:-1], trace.trace_input(z)), self.shape_targets(y, z)]
+        losses, weights, *counts = self.operator_graph.compute_outputs({}, inputs, Run(Ctx(rng=rng), z.dtype), trace)
         if counts:
             w = w * (float(np.mean(counts)) / rows)
         shares = w / rows if self.is_sum and self.is_batch_mean else w  # each row then holds the whole sum
@@ -135,10 +135,10 @@ class GraphLoss(Loss):
             dz = trace.compute_input_gradient(shares.astype(z.dtype))
         return float(shares @ losses), float(w @ stop_gradient(weights)), dz
 
-    def _shape_targets(self, y: Array, z: Array) -> Array:
+    def shape_targets(self, y: Array, z: Array) -> Array:
         """Return the targets in the graph's shape. Lists get the length of the outputs z (N, T, ...)."""
         if not self.pads_targets:
-            return y.reshape(len(y), *self._graph.inputs[-1].shape)
+            return y.reshape(len(y), *self.operator_graph.inputs[-1].shape)
         length = z.shape[1]
         if (y[:, length:] != LABEL_PADDING).any():
             raise InvalidValueError(
@@ -149,7 +149,7 @@ class GraphLoss(Loss):
 
     def to_predictions(self, z: Array) -> Array:
         if self.predicted is not None:
-            outputs = self._graph.inputs[:-1]
+            outputs = self.operator_graph.inputs[:-1]
             z = join_outputs(outputs[: self.predicted], split_outputs(outputs, z)[: self.predicted])
         if self.link in ("softmax", "last_softmax"):
             axis = 1 if self.link == "softmax" else -1
@@ -158,7 +158,7 @@ class GraphLoss(Loss):
         return sigmoid(z) if self.link == "sigmoid" else np.exp(z) if self.link == "exp" else z
 
     def infer_prediction_shape(self, out_shape: Shape) -> Shape:
-        return out_shape if self.predicted is None else infer_joined_shape(self._graph.inputs[: self.predicted])
+        return out_shape if self.predicted is None else infer_joined_shape(self.operator_graph.inputs[: self.predicted])
 
     def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if classes not in (None, expected := max(2, math.prod(self.infer_prediction_shape(out_shape)))):
@@ -166,7 +166,7 @@ class GraphLoss(Loss):
         has_fixed_targets = target_shape is not None and not self.pads_targets
         if has_fixed_targets and math.prod(target_shape or ()) != math.prod(self.target_shape):
             raise InvalidValueError(f"GraphLoss takes targets of shape {self.target_shape}; got {target_shape}.")
-        outputs = self._graph.inputs[:-1]
+        outputs = self.operator_graph.inputs[:-1]
         first = int(any(y.varying_axis is not None for y in outputs))
         if math.prod(out_shape[first:]) != math.prod((shape := infer_joined_shape(outputs))[first:]):
             raise InvalidValueError(f"GraphLoss takes outputs of shape {shape}; got {out_shape}.")
@@ -174,7 +174,7 @@ class GraphLoss(Loss):
 
 def get_counted_graph(loss: GraphLoss) -> OperatorGraph:
     """Return the graph that a loss runs. Its outputs are the losses, the weights and the counts of any means."""
-    return loss._graph
+    return loss.operator_graph
 
 
 def has_choices(loss: Loss) -> bool:

@@ -45,7 +45,7 @@ def takes_binary_logits(loss: GraphLoss) -> bool:
 
 def depends_on_padding(loss: GraphLoss) -> bool:
     """Return whether a loss over variable-length lists changes its value, or fails, when the lists are padded."""
-    length, *rest = infer_joined_shape(loss._graph.inputs[:-1])
+    length, *rest = infer_joined_shape(loss.operator_graph.inputs[:-1])
     z = np.random.default_rng(0).uniform(min(PROBABILITIES), max(PROBABILITIES), (ROWS, 2 * length, *rest))
     binary = np.indices((ROWS, length)).sum(0) % 2.0
 
@@ -65,7 +65,7 @@ def depends_on_padding(loss: GraphLoss) -> bool:
 
 def _evaluate(loss: GraphLoss, scores: Array, y: Array) -> float:
     """Evaluate the loss with `scores` (N, size) in each network output of that size. Return NaN if the loss raises."""
-    outputs = loss._graph.inputs[:-1]
+    outputs = loss.operator_graph.inputs[:-1]
     parts = [np.resize(scores if math.prod(x.shape) == scores.shape[1] else 0.5, (ROWS, *x.shape)) for x in outputs]
     try:
         with use_numpy_in_thread(), np.errstate(all="ignore"):

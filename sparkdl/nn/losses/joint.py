@@ -103,12 +103,12 @@ class Joint(Loss):
             loss.check_shapes(shape)
 
     @property
-    def _domain(self) -> str:
-        domains = [loss._domain for loss in self.losses if loss._has_domain]
+    def target_domain(self) -> str:
+        domains = [loss.target_domain for loss in self.losses if loss.has_target_domain]
         domains += ["class indices" for loss in self.losses if _takes_class_indices(loss)]
         return " and ".join(dict.fromkeys(domains))
 
-    def _find_invalid_targets(self, y: Array) -> Array:
+    def find_invalid_targets(self, y: Array) -> Array:
         is_invalid = np.zeros(len(y), bool)
         slices = self.build_target_slices()
         if y.shape[1] != slices[-1].stop:  # `check_shapes` explains this
@@ -118,8 +118,8 @@ class Joint(Loss):
                 index = np.trunc(y[:, columns.start])
                 is_ignored = index == getattr(loss, "ignore_index", None)
                 is_invalid |= ~is_ignored & ((index < 0) | (index >= math.prod(shape)))
-            elif loss._has_domain:
-                is_invalid |= loss._find_invalid_targets(y[:, columns])
+            elif loss.has_target_domain:
+                is_invalid |= loss.find_invalid_targets(y[:, columns])
         return is_invalid
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:

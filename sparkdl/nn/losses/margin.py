@@ -81,7 +81,7 @@ class BinaryHinge(basic.ElementwiseLoss):
     """
 
     from_logits = True
-    _domain = "targets 0 and 1"
+    target_domain = "targets 0 and 1"
 
     margin: float = 1.0
     squared: bool = False
@@ -89,11 +89,11 @@ class BinaryHinge(basic.ElementwiseLoss):
     def __post_init__(self) -> None:
         check_not_negative(type(self).__name__, "margin", self.margin, "the margin")
 
-    def _find_invalid_targets(self, y: Array) -> Array:
+    def find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(((y != 0) & (y != 1)).any(axis=1))
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
-        bad = np.flatnonzero(self._find_invalid_targets(y.reshape(-1, 1)))
+        bad = np.flatnonzero(self.find_invalid_targets(y.reshape(-1, 1)))
         if bad.size:
             raise InvalidValueError(
                 f"BinaryHinge takes targets 0 and 1; got {y.flat[bad[0]]} ({bad.size} invalid in the batch)."

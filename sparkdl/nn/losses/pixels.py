@@ -71,7 +71,7 @@ class PerPixel(PerPosition):
     @property
     def _outputs(self) -> Any:
         """The network outputs that a whole-mask loss takes as inputs. The first one holds the class scores."""
-        return cast(GraphLoss, self.loss)._graph.inputs[:-1]
+        return cast(GraphLoss, self.loss).operator_graph.inputs[:-1]
 
     def fill_unlabeled(self, y: Array) -> Array:
         """Replace negative (unlabeled) mask pixels with the loss's `ignore_index`, or with class 0 if it has none.

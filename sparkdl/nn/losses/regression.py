@@ -105,10 +105,10 @@ class LogLinkLoss(ElementwiseLoss, TargetScalingLoss):
         object.__setattr__(self, "unit", float(np.mean(np.power(self.scale, 2 - self.power))))
 
     @property
-    def _domain(self) -> str:
+    def target_domain(self) -> str:
         return "targets > 0" if self.power == 2 else "targets >= 0"
 
-    def _find_invalid_targets(self, y: Array) -> Array:
+    def find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(_is_outside_tweedie_range(y, self.power).any(axis=1))
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:

@@ -57,15 +57,15 @@ class KLDivergence(PerSampleLoss):
     """
 
     from_logits = True
-    _domain = "probabilities that sum to 1"
+    target_domain = "probabilities that sum to 1"
 
-    def _find_invalid_targets(self, y: Array) -> Array:
+    def find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(~((y >= 0).all(axis=1) & (np.abs(y.sum(axis=1) - 1) <= 1e-3)))  # also finds NaN
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         y = y.astype(z.dtype, copy=False)
         total = y.sum(axis=1, keepdims=True)
-        bad = np.flatnonzero(self._find_invalid_targets(y))
+        bad = np.flatnonzero(self.find_invalid_targets(y))
         if bad.size:
             raise InvalidValueError(
                 f"KLDivergence takes rows of probabilities that sum to 1; row {bad[0]} is {y[bad[0]]} ({bad.size} of "

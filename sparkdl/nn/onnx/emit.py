@@ -20,7 +20,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm
 from sparkdl.nn.layers.normalization import BatchNorm
-from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D, _parse_border_sizes
+from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D, parse_border_sizes
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.layers.window import build_sliding_window
 from sparkdl.nn.onnx.common import ELEMENTWISE, ExportedTensor, channels_first_order
@@ -56,7 +56,7 @@ def _emit_dense(writer: GraphWriter, layer: Dense, p: Params, x: ExportedTensor,
 
 
 def _emit_conv(writer: GraphWriter, layer: Conv1D | Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    conv = layer._equivalent_2d_layer if isinstance(layer, Conv1D) else layer
+    conv = layer.equivalent_2d_layer if isinstance(layer, Conv1D) else layer
     is_1d = conv is not layer
     image = (1, *x.shape) if is_1d else x.shape
     win = build_sliding_window(type(layer).__name__, image, conv.kernel, conv.stride, conv.padding, conv.dilation)
@@ -175,7 +175,7 @@ def _emit_dropout(writer: GraphWriter, layer: Dropout, p: Params, x: ExportedTen
 
 
 def _emit_zero_pad(writer: GraphWriter, layer: ZeroPad2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    rows, cols = _parse_border_sizes("ZeroPad2D", layer.padding)
+    rows, cols = parse_border_sizes("ZeroPad2D", layer.padding)
     return emit_padding(writer, x, {1: rows, 2: cols})
 
 
@@ -187,7 +187,7 @@ def _emit_pad_channels(
 
 def _emit_crop(writer: GraphWriter, layer: Crop2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape: Shape = layer.out_shape(x.shape)
-    starts = [lo for lo, _ in _parse_border_sizes("Crop2D", layer.crop)]
+    starts = [lo for lo, _ in parse_border_sizes("Crop2D", layer.crop)]
     ends = [lo + n for lo, n in zip(starts, shape, strict=False)]
     inputs = [x.name, *(writer.add_int_constant(*v) for v in (starts, ends, (x.to_onnx_axis(1), x.to_onnx_axis(2))))]
     return writer.add_node("Slice", inputs, shape, x.order)

@@ -59,7 +59,7 @@ def _emit_mark_steps(writer: GraphWriter, layer: MarkSteps, p: Params, x: Export
 
 def _emit_pool(writer: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Emit pooling. `ceil_mode` becomes explicit padding, because ONNX runtimes implement it inconsistently."""
-    pool = layer._equivalent_2d_layer if isinstance(layer, MaxPool1D | AvgPool1D) else layer
+    pool = layer.equivalent_2d_layer if isinstance(layer, MaxPool1D | AvgPool1D) else layer
     is_1d = pool is not layer
     shape = layer.out_shape(x.shape)
     image = (1, *x.shape) if is_1d else x.shape

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.nn._autodiff.layers import apply_transposed
+from sparkdl.nn.autodiff.layers import apply_transposed
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.operators.registry import OPERATORS, Run, register
 

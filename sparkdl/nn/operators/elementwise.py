@@ -10,8 +10,8 @@ import numpy as np
 
 from sparkdl.compiled.precision import round_to_bfloat16
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.layers import apply_transposed
-from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
+from sparkdl.nn.autodiff.layers import apply_transposed
+from sparkdl.nn.autodiff.traced import pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn.containers.fusion import _GELUInPlace, _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidRowError
-from sparkdl.nn._autodiff.traced import assign, pass_through, record, record_jointly, stop_gradient
+from sparkdl.nn.autodiff.traced import assign, pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn.operators.registry import OPERATORS, register
 from sparkdl.ops.embedding import embed, embed_grad, scatter_columns
 from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad

@@ -11,8 +11,8 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import uses_bfloat16
-from sparkdl.nn._autodiff.layers import Order, apply_layer, reorder_axes, restore_axes
-from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
+from sparkdl.nn.autodiff.layers import Order, apply_layer, reorder_axes, restore_axes
+from sparkdl.nn.autodiff.traced import pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_unwritten_array
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn.autodiff.traced import stop_gradient
 from sparkdl.nn.operators.registry import register
 
 MIN_LOG = -100.0

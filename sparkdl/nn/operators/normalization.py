@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.layers import apply_transposed, reorder_axes, restore_axes
-from sparkdl.nn._autodiff.traced import record_jointly, stop_gradient
+from sparkdl.nn.autodiff.layers import apply_transposed, reorder_axes, restore_axes
+from sparkdl.nn.autodiff.traced import record_jointly, stop_gradient
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.normalization import BatchNorm

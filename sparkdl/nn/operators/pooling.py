@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.nn._autodiff.traced import record, stop_gradient
+from sparkdl.nn.autodiff.traced import record, stop_gradient
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.traced import record_jointly, stop_gradient
+from sparkdl.nn.autodiff.traced import record_jointly, stop_gradient
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layers.recurrent import Cell, ElmanCell, GRUCell, LSTMCell
 from sparkdl.nn.operators.registry import OPERATORS, Run

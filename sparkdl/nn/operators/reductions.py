@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.reducing import list_axes
-from sparkdl.nn._autodiff.traced import record, stop_gradient
+from sparkdl.nn.autodiff.reducing import list_axes
+from sparkdl.nn.autodiff.traced import record, stop_gradient
 from sparkdl.nn.operators.registry import OPERATORS, register
 from sparkdl.ops.norm import sum_axes
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.layers import apply_transposed
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn.autodiff.layers import apply_transposed
+from sparkdl.nn.autodiff.traced import stop_gradient
 from sparkdl.nn.layer import Ctx, Layer, Params
 
 OPERATORS: dict[str, Callable[..., Any]] = {}

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.traced import invert_permutation
+from sparkdl.nn.autodiff.traced import invert_permutation
 from sparkdl.nn.operators.registry import OPERATORS, find_memory_order, register
 from sparkdl.ops.pad import NUMPY_MODES
 

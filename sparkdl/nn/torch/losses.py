@@ -232,7 +232,7 @@ def computes_same_loss(own: Loss | None, other: Loss) -> bool:
     """Return whether a module's own loss equals a built-in one that takes one target per output."""
     if not isinstance(own, GraphLoss) or own.predicted or own.pads_targets:
         return False
-    z = 4 * draw_outputs(own._graph.inputs[0].shape or (1,))
+    z = 4 * draw_outputs(own.operator_graph.inputs[0].shape or (1,))
     return z[0].size == math.prod(own.target_shape) and _agree(own, other, z, (z[::-1] > 0).astype(z.dtype))
 
 

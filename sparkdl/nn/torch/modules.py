@@ -104,7 +104,7 @@ class ImportedModule:
         if isinstance(loss, GraphLoss) and self.own_loss is None:
             self._function = given if given is not loss and to_standard_loss(given) is None else None
             if len(self.graph.outputs) > 1:
-                self._imported = train_only_outputs(self._imported, loss._list_differentiated_outputs())
+                self._imported = train_only_outputs(self._imported, loss.list_differentiated_outputs())
                 self.plain_net = self._imported.plain
 
     def release_initial_values(self) -> None:

@@ -11,7 +11,7 @@ import torch
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import TracedPass
+from sparkdl.nn.autodiff.passes import TracedPass
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.operators.registry import Run
@@ -140,14 +140,14 @@ def verify_predictions(imported: ImportedModule) -> Array:
         expected = list(run_module(source, state, inputs).values())
         others = {name: x[1:] for name, x in inputs.items()}
         without_first = list(run_module(source, state, others).values())
-    if not graph._is_random_in_evaluation:
+    if not graph.is_random_in_evaluation:
         if any(y.ndim and measure_error(z, y[1:]) > tolerance for z, y in zip(without_first, expected, strict=True)):
             raise UnsupportedModuleError(
                 f"A row's prediction must not depend on the other rows of its batch, but that of {title} does. Check "
                 f"that recurrent and attention layers have batch_first=True{locate_class(source.module)}"
             )
         p = ParamTree({name: x.astype(dtype, copy=False) for name, x in vars(graph)["_initial_values"].items()})
-        actual = graph._compute_outputs(p, list(inputs.values()), Run(Ctx(keep=False), dtype), TracedPass())
+        actual = graph.compute_outputs(p, list(inputs.values()), Run(Ctx(keep=False), dtype), TracedPass())
         error = max(measure_error(z if y.ndim else z[0], y) for z, y in zip(actual, expected, strict=True))
         if error > tolerance:
             raise InvalidValueError(

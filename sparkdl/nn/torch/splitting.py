@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import TracedPass
+from sparkdl.nn.autodiff.passes import TracedPass
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.losses.basic import Loss
@@ -162,7 +162,7 @@ def _run(graph: OperatorGraph, p: ParamTree, inputs: Sequence[Array], rows: int 
     trace = TracedPass()
     dtype = next((value.dtype for value in p.values()), np.dtype(np.float32))
     run = Run(Ctx(rows > 0, rng, keep=False, step_rows=rows), dtype)
-    return graph._compute_outputs(p, inputs, run, trace), trace.new_buffers
+    return graph.compute_outputs(p, inputs, run, trace), trace.new_buffers
 
 
 def _skip_batch_norm(steps: Sequence[Step]) -> list[Step]:
@@ -188,7 +188,7 @@ def _compare_gradients(graph: OperatorGraph, loss: Loss, z: Array, y: Array, spl
     def differentiate(parts: int) -> list[Array]:
         rows = np.array_split(np.arange(count), parts)
         if isinstance(loss, GraphLoss):
-            _, weights, gradients = zip(*(loss._differentiate(z[i], y[i], None, rng) for i in rows), strict=True)
+            _, weights, gradients = zip(*(loss.differentiate_outputs(z[i], y[i], None, rng) for i in rows), strict=True)
         else:
             _, weights, gradients = zip(*(loss(z[i], y[i], None) for i in rows), strict=True)
         dz = np.concatenate(gradients) / (sum(weights) or 1)

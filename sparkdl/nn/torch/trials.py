@@ -12,8 +12,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import use_numpy_in_thread
-from sparkdl.nn._autodiff.passes import TracedPass
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn.autodiff.passes import TracedPass
+from sparkdl.nn.autodiff.traced import stop_gradient
 from sparkdl.nn.containers.operator_graph import UPDATE
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument, Interpreter, remove_unused_steps

@@ -165,7 +165,7 @@ class _Comparison:
         self.wide = dtype
         self.like = imported.source.like.to(dtype or imported.source.like.dtype)
         self.dtype = view_as_array(self.like).dtype
-        graphs = [self.graph, *([self.loss._graph] if isinstance(self.loss, GraphLoss) else [])]
+        graphs = [self.graph, *([self.loss.operator_graph] if isinstance(self.loss, GraphLoss) else [])]
         is_narrow = any(step.operator == "round_to" for g in graphs for step in (*g.steps, *g.training_steps))
         self.tolerance = NARROW_TOLERANCE if is_narrow or imported.source.was_narrow else TOLERANCE
         values = vars(self.graph)["_initial_values"]
@@ -280,13 +280,13 @@ class _Comparison:
         is_own = bool(self.imported.source.call.labels)
         if not is_own and self.function is None:
             return inputs, None
-        argument = self.imported.source.inputs[-1] if is_own else self._graph_loss._graph.inputs[-1]
+        argument = self.imported.source.inputs[-1] if is_own else self._graph_loss.operator_graph.inputs[-1]
         if argument.varying_axis is None:
             targets = self._to_tensor(argument, y.reshape(len(y), *argument.shape))
         else:
             source = next(each.length_of for each in self.graph.outputs if each.varying_axis is not None)
             like = parts[[each.name for each in self.graph.inputs].index(source)]
-            targets = self._to_tensor(argument, self._graph_loss._shape_targets(y, like))
+            targets = self._to_tensor(argument, self._graph_loss.shape_targets(y, like))
         return [*inputs, targets] if is_own else inputs, targets
 
     @property
@@ -297,7 +297,7 @@ class _Comparison:
     def _compute_loss(self, z: Array, y: Array) -> tuple[float, float, Array]:
         try:
             if isinstance(self.loss, GraphLoss):
-                return self.loss._differentiate(z, y, None, self.rng)
+                return self.loss.differentiate_outputs(z, y, None, self.rng)
             return self.loss(z, y, None)
         except InvalidValueError as error:  # the labels are invalid, which training will report
             raise _UnusableRowsError(error) from error
@@ -462,7 +462,7 @@ class _Comparison:
         if not self.draws.results:
             return ""
         program = self.imported.programs[train]
-        values = self.graph._bind_values(self.p, split_inputs(self.graph.inputs, x), self.dtype)
+        values = self.graph.bind_values(self.p, split_inputs(self.graph.inputs, x), self.dtype)
         known = [*self.draws.results, *values.values()]
         names = [step.name for step in program.steps]
         Interpreter(program.steps, names).run(values, Run(Ctx(train, self.rng, keep=False), self.dtype))

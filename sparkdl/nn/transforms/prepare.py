@@ -105,7 +105,7 @@ def _is_plain(graph: OperatorGraph) -> bool:
     """Return whether a graph maps one float array of a fixed shape to one output, always by the same steps."""
     has_cases = graph.pads_inputs or graph.scores_alone or not all(branch.train for branch in graph.branches)
     is_single = [x.dtype for x in graph.inputs] == ["float"] and len(graph.outputs) == 1
-    return is_single and not has_cases and not graph._is_random_in_evaluation
+    return is_single and not has_cases and not graph.is_random_in_evaluation
 
 
 def _flatten(layer: Layer, p: Params, x: str, steps: list[Step], packs: bool) -> str:

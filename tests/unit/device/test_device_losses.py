@@ -39,7 +39,7 @@ class _CountsRows(nn.Loss):
         return z[np.arange(len(z)), y] ** 2 * len(z)
 
 
-def _differentiate(loss, z, y, w, c):
+def differentiate_outputs(loss, z, y, w, c):
     z = z.detach().requires_grad_()
     total, weight = run_loss(loss, z, y, w, c)
     assert total.shape == weight.shape == ()
@@ -47,7 +47,7 @@ def _differentiate(loss, z, y, w, c):
 
 
 def _assert_matches(loss, z, y, *, is_on_host=False):
-    function = functools.partial(_differentiate, loss)
+    function = functools.partial(differentiate_outputs, loss)
     weights = np.random.default_rng(1).random(len(z)) * (np.arange(len(z)) != 1)
     for w, dtype, tolerance in ((None, float, 1e-9), (weights, float, 1e-9), (weights, np.float32, 1e-4)):
         actual, c = run_batch(function, z.astype(dtype), y, w)
@@ -64,7 +64,7 @@ def test_a_loss_matches_numpy(case):
     _assert_matches(case.loss, z, y, is_on_host=isinstance(case.loss, nn.FunctionLoss))
     if not isinstance(case.loss, nn.FunctionLoss | nn.GraphLoss):  # a graph needs autocast, which "meta" lacks
         for w in (None, np.ones(ROWS)):
-            assert_stays_on_device(functools.partial(_differentiate, case.loss), z, y, w)
+            assert_stays_on_device(functools.partial(differentiate_outputs, case.loss), z, y, w)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_a_loss_matches_numpy(case):
 def test_the_loss_of_an_application_matches_numpy(loss, draw):
     z, y = draw(np.random.default_rng(0), ROWS)
     _assert_matches(loss, z, y)
-    assert_stays_on_device(functools.partial(_differentiate, loss), z, y, None)
+    assert_stays_on_device(functools.partial(differentiate_outputs, loss), z, y, None)
 
 
 def test_every_built_in_loss_has_a_lowering():
@@ -168,7 +168,7 @@ def test_an_invalid_target_fails_a_check_of_the_pass(loss, width, y):
     z = np.zeros((1, width))
     with pytest.raises(ValueError, match=r"targets|Labels|probabilities"):
         loss(z, np.array(y), None)
-    _, c = run_batch(functools.partial(_differentiate, loss), z, np.array(y), None)
+    _, c = run_batch(functools.partial(differentiate_outputs, loss), z, np.array(y), None)
     assert not all(bool(holds) for holds, _ in c.checks)
 
 
@@ -183,4 +183,4 @@ def test_an_invalid_target_fails_a_check_of_the_pass(loss, width, y):
 )
 def test_targets_that_would_broadcast_or_round_are_refused(loss, y, w, message):
     with pytest.raises(ValueError, match=message):
-        run_batch(functools.partial(_differentiate, loss), np.zeros((2, 2)), y, w)
+        run_batch(functools.partial(differentiate_outputs, loss), np.zeros((2, 2)), y, w)

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.nn._autodiff.elementwise import BINARY_SLOPES, UNARY_SLOPES
+from sparkdl.nn.autodiff.elementwise import BINARY_SLOPES, UNARY_SLOPES
 from sparkdl.nn.codec import decode_loss, encode
 from tests.support.case_groups import within
 

@@ -19,7 +19,7 @@ from sparkdl._base.fields import check_fields
 from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data.io.arrow import is_list, is_number, is_text
-from sparkdl.data.io.normalize import _standardize_strings, parse_floats_recording_invalid, trim_and_mask_missing
+from sparkdl.data.io.normalize import parse_floats_recording_invalid, standardize_strings, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import DataError
@@ -360,7 +360,7 @@ def read_floats(
 ) -> Array:
     """Convert a column to float64 (N,), with NaN for missing values."""
     if is_text(values.type):
-        texts = _standardize_strings(column.name, trim_and_mask_missing(values, missing), value_format, problems)
+        texts = standardize_strings(column.name, trim_and_mask_missing(values, missing), value_format, problems)
         values = parse_floats_recording_invalid(column.name, texts, problems, decimal)
     x: Array = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     infinite = np.flatnonzero(np.isinf(x))

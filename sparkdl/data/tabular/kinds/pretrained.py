@@ -228,7 +228,7 @@ class Text(PretrainedKind):
             limit = f"{self._limit:,} {'tokens' if self.encoder else 'words'}"
             problems.truncated[f"column {name!r} is truncated to fit the model's max_length of {limit}."] += rows
 
-    def _check_cuts(self, name: str, notices: Mapping[str, int], rows: int) -> None:
+    def check_cuts(self, name: str, notices: Mapping[str, int], rows: int) -> None:
         """Raise DataError if `max_length` is omitted, and most of the `rows` texts would lose over half their text."""
         if self.encoder and not self.max_length and 2 * (count := notices.get(HALVED.format(name), 0)) > rows:
             key = "model" if self.head else f"data.columns.{name}"

@@ -17,15 +17,15 @@ from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_number, is_text
 from sparkdl.data.io.normalize import (
-    _standardize_strings,
     parse_floats,
     parse_times,
     record_unparsable_rows,
+    standardize_strings,
     trim_and_mask_missing,
 )
 from sparkdl.data.io.periods import find_period_starts
 from sparkdl.data.io.values import ISO, SERIAL, TIME_FORMATS, is_time_format
-from sparkdl.data.io.zones import _attach_zone, normalize_zone, to_naive_local_time
+from sparkdl.data.io.zones import attach_zone, normalize_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edges, hide_rare_numbers
 from sparkdl.data.tabular.kinds import base
@@ -137,7 +137,7 @@ class Time(Kind):
             return np.where(is_serial, np.rint(np.where(is_serial, days, 0) * DAY).astype(np.int64), times)
         if is_text(values.type):
             texts = trim_and_mask_missing(values, (*missing, "NaT"))
-            texts = _standardize_strings(column.name, texts, self.format, problems)
+            texts = standardize_strings(column.name, texts, self.format, problems)
             times = parse_times(texts, self.zone)
             reason = "not an ISO 8601 time" if self.format in ("", ISO) else f"not a {self.format} or ISO 8601 time"
             values = record_unparsable_rows(column.name, reason, texts, times, problems)
@@ -295,7 +295,7 @@ class TimeFeatureEncoder(Feature):
             times = (np.rint(times / DAY - turn) + turn) * DAY
         local = pa.array(np.rint(times).astype(np.int64)).cast(dtype)
         zone = cast(Time, self.column.kind).zone
-        return _attach_zone(local, zone) if zone else local
+        return attach_zone(local, zone) if zone else local
 
     def build_value_encoder(self, fallback: base.ValueEncoder, missing: Markers) -> base.ValueEncoder:
         return partial(self._encode_value, fallback, missing)

@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn._autodiff.traced import REMEDY, RULES, record, record_jointly, stop_gradient
+from sparkdl.nn.autodiff.traced import REMEDY, RULES, record, record_jointly, stop_gradient
 
 
 def list_axes(axis: Any, ndim: int) -> Shape:

@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn._autodiff.traced import (
+from sparkdl.nn.autodiff.traced import (
     REMEDY,
     RULES,
     assign,

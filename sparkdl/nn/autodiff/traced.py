@@ -16,7 +16,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn._autodiff.tape import CONSTANT, Backward, Node, Tape
+from sparkdl.nn.autodiff.tape import CONSTANT, Backward, Node, Tape
 from sparkdl.ops.embedding import embed_grad
 
 RULES: dict[Any, Callable[..., Any]] = {}  # NumPy function or ufunc -> its traced version

@@ -10,9 +10,9 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.passes import TracedPass
-from sparkdl.nn._autodiff.tape import Tape
-from sparkdl.nn._autodiff.traced import Traced, stop_gradient
+from sparkdl.nn.autodiff.passes import TracedPass
+from sparkdl.nn.autodiff.tape import Tape
+from sparkdl.nn.autodiff.traced import Traced, stop_gradient
 
 PROBE_ROWS = 3
 

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array, Shape
-from sparkdl.nn._autodiff import elementwise, rearranging, reducing  # noqa: F401 - they register the rules
-from sparkdl.nn._autodiff.tape import Tape
-from sparkdl.nn._autodiff.traced import Traced
 from sparkdl.nn._memo import memoize
+from sparkdl.nn.autodiff import elementwise, rearranging, reducing  # noqa: F401 - they register the rules
+from sparkdl.nn.autodiff.tape import Tape
+from sparkdl.nn.autodiff.traced import Traced
 from sparkdl.nn.gradients import FrozenGradientPlaceholder, LazilyZeroedGradient, add_gradient, get_accumulator
 from sparkdl.nn.param_tree import ParamTree, Path, is_buffer, iter_parameters, map_parameters
 

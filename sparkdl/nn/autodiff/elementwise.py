@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Shape
-from sparkdl.nn._autodiff.tape import sum_to_shape
-from sparkdl.nn._autodiff.traced import RULES, pass_through, record, stop_gradient
+from sparkdl.nn.autodiff.tape import sum_to_shape
+from sparkdl.nn.autodiff.traced import RULES, pass_through, record, stop_gradient
 
 Slope = Callable[..., Any]
 

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array, Shape
-from sparkdl.nn._autodiff.tape import make_read_only
-from sparkdl.nn._autodiff.traced import Traced, invert_permutation, record_jointly, stop_gradient
+from sparkdl.nn.autodiff.tape import make_read_only
+from sparkdl.nn.autodiff.traced import Traced, invert_permutation, record_jointly, stop_gradient
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer, Params
 from sparkdl.nn.param_tree import is_buffer, iter_parameters, map_parameters
