@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
-    from sparkdl.data.event_join.api import attach_events
     from sparkdl.data.spec import DataSpec
     from sparkdl.fitting.fit import fit
     from sparkdl.fitting.plan.resume import CheckpointPlan
     from sparkdl.planner.planning import plan
+    from sparkdl.read.event_join.api import attach_events
     from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
     from sparkdl.train.callbacks.progress import Progress
     from sparkdl.train.config import Training

@@ -38,8 +38,8 @@ from pyspark.sql import types as T
 import sparkdl
 from bench.support.report import Row, arguments, report
 from sparkdl.apps.tabular.preset import TabularModelPreset
-from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.nn import zoo
+from sparkdl.read.spark.arrow_function import create_udf
 from sparkdl.train.step import allocator
 
 __all__ = ["main"]

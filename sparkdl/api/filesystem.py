@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.data.tables.opening import open_storage_from_options
+from sparkdl.read.tables.opening import open_storage_from_options
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote, open_filesystem
 from sparkdl.storage.location import Location
@@ -35,7 +35,7 @@ def resolve_filesystem(path: str) -> Files:
     spark = get_active_session()
     if spark is None:
         return open_filesystem(path)
-    from sparkdl.data.spark.hadoop_fs import get_session_filesystem
+    from sparkdl.read.spark.hadoop_fs import get_session_filesystem
 
     return get_session_filesystem(path, spark)
 

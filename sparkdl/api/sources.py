@@ -14,18 +14,18 @@ from sparkdl._base.resources import available_cpus
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, Placement
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
-from sparkdl.data.io.scored_inputs import LenientColumns
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import find_file_format, open_local, open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import Preparation
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
+from sparkdl.read.io.scored_inputs import LenientColumns
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import find_file_format, open_local, open_source
 
 Master = Literal["threads", "processes"]
 

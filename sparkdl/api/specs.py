@@ -10,9 +10,9 @@ import numpy as np
 
 from sparkdl._base.text import match_name
 from sparkdl.config.load import convert_argument_to_config
-from sparkdl.data.source.frames import is_instance
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.errors import ConfigError
+from sparkdl.read.source.frames import is_instance
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (
     TASKS,

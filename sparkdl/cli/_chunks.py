@@ -15,9 +15,9 @@ import pyarrow as pa
 from sparkdl.api.inference.chunks import Chunker, create_model_chunker
 from sparkdl.api.model import TrainedModel
 from sparkdl.cli._output import PredictionOutputOptions
-from sparkdl.data.io.copies import map_copied_columns
-from sparkdl.data.io.files import DataFile, FileDataset
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.copies import map_copied_columns
+from sparkdl.read.io.files import DataFile, FileDataset
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -44,7 +44,7 @@ def chunk_rows(
     args: argparse.Namespace, model: TrainedModel, rows: DataFrame, output: PredictionOutputOptions
 ) -> tuple[DataFrame, PredictionOutputOptions]:
     """Return a Spark DataFrame with one row per window, and the output options for those rows."""
-    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.read.spark.columns import quote_column
 
     chunker, source, output = _prepare(args, model, rows.columns, output)
     return chunker.chunk_on_spark(rows).withColumn(source, quote_column(chunker.names[0])), output

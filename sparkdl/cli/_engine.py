@@ -12,24 +12,18 @@ import pyarrow.parquet as pq
 from sparkdl.api.filesystem import get_active_session, identify
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
 from sparkdl.config import Config
-from sparkdl.data.io.files import (
-    FOLDER_FORMAT,
-    DataFile,
-    choose_format,
-    find_format_that_spark_lacks,
-    list_data_files,
-)
-from sparkdl.data.io.options import (
+from sparkdl.data.ml_attributes import FOOTER_KEY
+from sparkdl.errors import DataError
+from sparkdl.read.io.files import FOLDER_FORMAT, DataFile, choose_format, find_format_that_spark_lacks, list_data_files
+from sparkdl.read.io.options import (
     FORMAT_NAMES,
     TEXT_FORMATS,
     ReaderOptions,
     is_file_listing_option,
     split_sheet_option,
 )
-from sparkdl.data.io.unpacking import NOT_ON_SPARK
-from sparkdl.data.ml_attributes import FOOTER_KEY
-from sparkdl.data.tables.opening import is_table_name
-from sparkdl.errors import DataError
+from sparkdl.read.io.unpacking import NOT_ON_SPARK
+from sparkdl.read.tables.opening import is_table_name
 
 MAX_LOCAL_BYTES = 32 << 20  # per data set, on disk
 LOCAL_FORMATS = ("parquet", *FORMAT_NAMES, *NOT_ON_SPARK.values())

@@ -12,8 +12,8 @@ from sparkdl.cli._local_predictions import write_local_table
 from sparkdl.cli._output import PredictionOutputOptions, pin_job
 from sparkdl.cli.command import parse_columns, start_session
 from sparkdl.data import DataFiles
-from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.files import open_file_dataset
 from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.tasks.time_columns import FORMATS
@@ -92,8 +92,8 @@ def predict_histories(
             sources = [open_file_dataset(DataFiles(path, args.format, args.option)) for path in paths]
             write_local_table(result, inputs, sources, output, pins)
         else:
-            from sparkdl.data.spark.columns import quote_column
             from sparkdl.lake.output.copies import CopiedColumns
+            from sparkdl.read.spark.columns import quote_column
 
             output = replace(output, keep=[name for name in result.columns if name in inputs])
             copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)

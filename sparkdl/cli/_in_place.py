@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from sparkdl.cli._output import PredictionOutputOptions, select_output_columns
-from sparkdl.data.io.copies import build_loss_error
-from sparkdl.data.io.options import SavedReaderSettings, merge_options
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.copies import build_loss_error
+from sparkdl.read.io.options import SavedReaderSettings, merge_options
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import is_remote, is_within
 from sparkdl.storage.pinning import is_visible

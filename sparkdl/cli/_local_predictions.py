@@ -18,14 +18,14 @@ from sparkdl.cli._engine import has_url, may_name_table
 from sparkdl.cli._local_scoring import score_files
 from sparkdl.cli._output import PredictionOutputOptions, select_output_columns, write_single_file
 from sparkdl.cli._text_output import format_csv, format_json_lines
-from sparkdl.data.io.arrow import to_spark_compatible_type
-from sparkdl.data.io.copies import ORIGINAL, map_copied_columns
-from sparkdl.data.io.files import FileDataset
-from sparkdl.data.io.options import detect_format
 from sparkdl.errors import DataError
 from sparkdl.lake.output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.progress import ScoringJob
+from sparkdl.read.io.arrow import to_spark_compatible_type
+from sparkdl.read.io.copies import ORIGINAL, map_copied_columns
+from sparkdl.read.io.files import FileDataset
+from sparkdl.read.io.options import detect_format
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.outputs import replace_rows
 

@@ -19,15 +19,15 @@ import pyarrow as pa
 from sparkdl._base.counting import COUNTER, RowCounter, show_count, use_value
 from sparkdl._base.logs import inform
 from sparkdl.api.inference.placement import read_ahead
+from sparkdl.api.inference.row_cost import COPY, SECOND_CHARS, RowCost
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.compiled.dispatch import iterate_with_numpy
-from sparkdl.data.io.files import FileDataset
-from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
-from sparkdl.data.names import select_sources
-from sparkdl.data.row_cost import COPY, SECOND_CHARS, RowCost
 from sparkdl.data.tabular.kinds.audio import measure_recordings
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
+from sparkdl.read.io.files import FileDataset
+from sparkdl.read.io.image_files import list_image_columns, stamp_image_file
+from sparkdl.read.names import select_sources
 from sparkdl.storage.files import LocalFiles, list_folder
 
 log = logging.getLogger(__name__)

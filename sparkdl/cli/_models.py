@@ -61,7 +61,7 @@ def bind_to_files(
         return model
     if spark is None:
         return bind_columns(model, DataFiles(args.data, args.format, args.option))[0]
-    from sparkdl.data.spark.files import read_files
-    from sparkdl.data.spark.hadoop_fs import to_spark_url
+    from sparkdl.read.spark.files import read_files
+    from sparkdl.read.spark.hadoop_fs import to_spark_url
 
     return bind_columns(model, read_files(spark, to_spark_url(args.data, spark), args.format, args.option))[0]

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.filesystem import get_active_session, identify, resolve_filesystem
-from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS
-from sparkdl.data.names import match_column_name_case
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.pins import Pins, pin_input, report_conflicts, require_no_staged_rows
+from sparkdl.read.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS
+from sparkdl.read.names import match_column_name_case
 from sparkdl.storage.files import FileInfo, Files
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.outputs import replace_rows
@@ -130,7 +130,7 @@ def pin_job(
 def _pin_source(path: str, options: Mapping[str, Any]) -> Callable[[], None]:
     """Fix the list of an input's files. Spark Connect's server lists them, as its client may lack credentials."""
     if is_remote(path) and (spark := get_active_session()) is not None:
-        from sparkdl.data.spark.server_files import pin_input_on_server
+        from sparkdl.read.spark.server_files import pin_input_on_server
         from sparkdl.spark.jobs import is_connect_session
 
         if is_connect_session(spark):

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataFiles
-from sparkdl.data.names import list_unused
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import SEGMENTATION, TAGGING
 from sparkdl.fitting.guesses import inference
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.label_detection import request_tags
 from sparkdl.fitting.guesses.selection import UNLABELED_TASKS, Selection
+from sparkdl.read.names import list_unused
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import open_source
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -79,8 +79,8 @@ def open_training_data(spark: SparkSession | None, data: DataConfig, given: Sele
     tags = request_tags(data.spec, given)
     rows: Any = DataFiles(path, data.format, data.options)
     if spark is not None:
-        from sparkdl.data.spark.files import read_files
-        from sparkdl.data.spark.hadoop_fs import to_spark_url
+        from sparkdl.read.spark.files import read_files
+        from sparkdl.read.spark.hadoop_fs import to_spark_url
 
         url = to_spark_url(path, spark)
         labels = data.spec.label_columns

@@ -20,9 +20,9 @@ from sparkdl._base.credentials import mask_known_text, redact, redact_text
 from sparkdl._base.security import apply_properties
 from sparkdl.cli._hadoop_site import read_hadoop_site
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
-from sparkdl.data.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
-from sparkdl.data.io.warnings import warn_once
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
+from sparkdl.read.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
+from sparkdl.read.io.warnings import warn_once
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -27,7 +27,6 @@ from sparkdl.config import Config
 from sparkdl.config.load import to_full_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataFiles, DataInfo
-from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE, synthetic
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
@@ -36,6 +35,7 @@ from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.summary import format_parameter_table
+from sparkdl.read.io.files import open_file_dataset, require_local_path
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import METRICS_FILE
 from sparkdl.tasks.registry import choose_task, get_task
@@ -225,10 +225,10 @@ def _open_local_splits(data: DataConfig) -> tuple[Any, Any, Any]:
 
 
 def _open_spark_splits(data: DataConfig, spark: SparkSession, weights: str | None) -> tuple[Any, Any, Any]:
-    from sparkdl.data.spark.columns import match_columns
-    from sparkdl.data.spark.files import read_files
-    from sparkdl.data.spark.hadoop_fs import to_spark_url
     from sparkdl.data.spark.materialize import resolve_dataframe_storage
+    from sparkdl.read.spark.columns import match_columns
+    from sparkdl.read.spark.files import read_files
+    from sparkdl.read.spark.hadoop_fs import to_spark_url
 
     info = None if weights is None else _read_training_data_description(resolve_read_path(weights))
 

@@ -17,19 +17,19 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import FILES, PredictionOutputOptions, pin_job, select_output_columns, write_single_file
 from sparkdl.cli._text_output import FORMULA
 from sparkdl.data import DataInfo
-from sparkdl.data.io.copies import CopyTarget, build_loss_error
-from sparkdl.data.io.options import detect_format, merge_options
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.file_options import check_file_options
-from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
-from sparkdl.data.spark.location import escape_glob, locate, to_url
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.lake.output.folders import WRITE_JOB_ID, list_marker_columns, require_earlier_predictions
 from sparkdl.lake.output.partitions import overwrite_partitions, try_writer
 from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.tables import TableOutput, convert_vector
+from sparkdl.read.io.copies import CopyTarget, build_loss_error
+from sparkdl.read.io.options import detect_format, merge_options
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.file_options import check_file_options
+from sparkdl.read.spark.files import read_files
+from sparkdl.read.spark.hadoop_fs import anchor_local_path, to_spark_url
+from sparkdl.read.spark.location import escape_glob, locate, to_url
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import OBJECT_SCHEMES

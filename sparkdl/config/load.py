@@ -30,9 +30,9 @@ from sparkdl.config.choices import (
 )
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
-from sparkdl.data.io.decoding import find_encoding
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.decoding import find_encoding
 from sparkdl.storage.upgrade import check_format_version, upgrade_toml
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
 from sparkdl.train.config import Training

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, fields
 from typing import Annotated, Literal
 
 from sparkdl._base.fields import COUNT, FRACTION, NATURAL, NON_NEGATIVE, OPEN_UNIT, PATH
-from sparkdl.data.event_join.plan import EventJoin
 from sparkdl.errors import InvalidValueError
+from sparkdl.read.event_join.plan import EventJoin
 from sparkdl.train.metrics import Metric
 
 PartitionType = Literal["date", "timestamp", "int", "string"]

@@ -6,8 +6,6 @@ from sparkdl._base.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.data.info import DataInfo
-    from sparkdl.data.io.files import read_path
-    from sparkdl.data.io.options import DataFiles
     from sparkdl.data.shards.placement import Placement
     from sparkdl.data.shards.reader import ShardReader
     from sparkdl.data.shards.shard import ShardHandle
@@ -24,6 +22,8 @@ if TYPE_CHECKING:
     from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
     from sparkdl.data.tabular.kinds.times import Time
     from sparkdl.data.vision.augment import ColorJitter, Cutout, Flip, RandomCrop, RandomResizedCrop
+    from sparkdl.read.io.files import read_path
+    from sparkdl.read.io.options import DataFiles
 
 export_lazily(__name__)
 

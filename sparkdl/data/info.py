@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl._base.typing import Array, Label, Shape
-from sparkdl.data._corrections import Corrections
-from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
+from sparkdl.data.corrections import Corrections
 from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap
@@ -28,6 +27,7 @@ from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.lengths import RowLengths
 from sparkdl.data.text.values import max_batch_rows
 from sparkdl.data.threshold import DecisionThreshold, find_evident_positive
+from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.storage.upgrade import upgrade
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform
-from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, normalize_number_or_date_strings
 from sparkdl.errors import DataError
+from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT, normalize_number_or_date_strings
 
 log = logging.getLogger(__name__)
 

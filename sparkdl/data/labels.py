@@ -14,8 +14,8 @@ import pyarrow.compute as pc
 
 from sparkdl._base.text import find_closest_choice
 from sparkdl._base.typing import Array, Label
-from sparkdl.data.io.normalize import normalize_string
 from sparkdl.errors import DataError
+from sparkdl.read.io.normalize import normalize_string
 
 MIN_SIMILARITY = 0.7  # difflib ratio above which a label may be a typo of another
 TYPE_NAMES = {bool: "boolean", int: "integer", float: "float", str: "string"}

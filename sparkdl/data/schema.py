@@ -13,17 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.text import format_suggestion
-from sparkdl.data._corrections import Corrections
-from sparkdl.data.io.arrow import (
-    get_logical_type,
-    is_binary_type,
-    is_list,
-    is_ml_vector_type,
-    is_number,
-    is_spark_image_type,
-    is_text,
-)
-from sparkdl.data.io.periods import get_period
+from sparkdl.data.corrections import Corrections
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.shards.records import format_column_dtypes
 from sparkdl.data.spec import DataSpec
@@ -43,6 +33,16 @@ from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.data.vision.values import holds_image_files
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import (
+    get_logical_type,
+    is_binary_type,
+    is_list,
+    is_ml_vector_type,
+    is_number,
+    is_spark_image_type,
+    is_text,
+)
+from sparkdl.read.io.periods import get_period
 
 UNTYPED_REMEDY = "Read the column as strings, so that leading zeros survive."
 SCALAR_LABELS = ("bool", "int", "float", "string")

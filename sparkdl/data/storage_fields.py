@@ -13,20 +13,14 @@ import pyarrow as pa
 
 from sparkdl._base.images import PixelRange
 from sparkdl._base.typing import Shape
-from sparkdl.data.io.arrow import (
-    fits_int64,
-    get_logical_type,
-    is_ml_vector_type,
-    is_number,
-    is_text,
-)
-from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import fits_int64, get_logical_type, is_ml_vector_type, is_number, is_text
+from sparkdl.read.io.quantities import is_time_span
 
 TEXT_REMEDY = "Convert strings to numbers first, for example with StringIndexer and OneHotEncoder."
 TIME_REMEDY = "Convert times to numbers first, for example with unix_timestamp, hour or dayofweek."

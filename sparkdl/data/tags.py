@@ -10,13 +10,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import normalize_string, normalize_string_array, null_mask
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.text_labels import SEPARATORS, find_rows_with, is_missing_tag_list, measure_multi_hot, split_tags
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.columns import get_decoded_column
+from sparkdl.read.io.normalize import normalize_string, normalize_string_array, null_mask
 
 
 def list_separators(spec: DataSpec) -> str:

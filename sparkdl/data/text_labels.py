@@ -13,11 +13,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.conventions.written import QUOTED_LIST, list_quoted
-from sparkdl.data.io import quantities
-from sparkdl.data.io.normalize import normalize_string, null_mask, parse_floats, trim_and_mask_missing
-from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.read.io import quantities
+from sparkdl.read.io.normalize import normalize_string, null_mask, parse_floats, trim_and_mask_missing
+from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
 
 NOT_A_NUMBER = "not a number"
 MAX_NAMED = 5  # words that a message names

@@ -21,9 +21,6 @@ from sparkdl.backends import Backend
 from sparkdl.backends.spark.gpus import check_gpu_settings
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.choices import ModelConfig
-from sparkdl.data.io.warnings import warn_once
-from sparkdl.data.source.array_pairs import accept_separate_labels
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.base_models import bind_weights, find_loaded_module, identify_base_model
@@ -51,6 +48,9 @@ from sparkdl.fitting.run.refit import refit_on_all_rows
 from sparkdl.fitting.shards.dataset import read_data
 from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
+from sparkdl.read.io.warnings import warn_once
+from sparkdl.read.source.array_pairs import accept_separate_labels
+from sparkdl.read.source.opening import open_source
 from sparkdl.strategies import Strategy
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import name_fit

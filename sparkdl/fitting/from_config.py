@@ -12,7 +12,6 @@ from sparkdl._base.sources import USER, Decision, SettingSource
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.specs import resolve_spec
 from sparkdl.config import Config
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import list_guesses
 from sparkdl.fitting.arguments.request import list_given_values
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_training_options
@@ -20,6 +19,7 @@ from sparkdl.fitting.fit import run_fit
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.short_form import Call
 from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.read.source.opening import open_source
 from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback
 

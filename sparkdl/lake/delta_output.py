@@ -9,10 +9,10 @@ from functools import cached_property
 from pyspark.sql import DataFrame
 
 from sparkdl.api.filesystem import identify
-from sparkdl.data.tables.scans import reraise_as_data_error
 from sparkdl.lake.output.delta import DeltaWriter, identify_files, select_files, sign_files
 from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.tables import create_delta_writer, require_room_for_table, vectors_to_arrays
+from sparkdl.read.tables.scans import reraise_as_data_error
 
 
 @dataclass(frozen=True)

@@ -22,13 +22,6 @@ from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import DataQualityChecksConfig, EventsConfig, LakeConfig
-from sparkdl.data.io.copies import map_copied_columns
-from sparkdl.data.source.frames import convert_frame
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.file_options import check_file_options
-from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
-from sparkdl.data.spark.location import locate
-from sparkdl.data.spark.scored_files import require_features_in_query
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.output.copies import CopiedColumns
@@ -49,6 +42,13 @@ from sparkdl.lake.sources.base import guard_reads, verify_reads
 from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.validation.quarantine import Quarantine
+from sparkdl.read.io.copies import map_copied_columns
+from sparkdl.read.source.frames import convert_frame
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.file_options import check_file_options
+from sparkdl.read.spark.hadoop_fs import anchor_local_path, to_spark_url
+from sparkdl.read.spark.location import locate
+from sparkdl.read.spark.scored_files import require_features_in_query
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.filesystems import is_remote, is_within

@@ -22,7 +22,6 @@ from sparkdl.apps.recommendation import factors
 from sparkdl.apps.recommendation.recommender import Recommender
 from sparkdl.apps.recommendation.spec import Interactions
 from sparkdl.apps.recommendation.task import Recommendation
-from sparkdl.data.spark.columns import find_columns, match_columns, quote_column
 from sparkdl.data.spark.snapshots import hold_columns, take_snapshot
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator
@@ -31,6 +30,7 @@ from sparkdl.ml.params import add_param_getters, add_param_setters, declare_para
 from sparkdl.ml.persistence import USERS_FOLDER, StageReader, StageWriter, _resolve_path
 from sparkdl.ml.stages import DeviceMixin, StagePersistenceMixin
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
+from sparkdl.read.spark.columns import find_columns, match_columns, quote_column
 from sparkdl.tasks.groups import get_schema, map_groups
 from sparkdl.tasks.registry import require_task
 

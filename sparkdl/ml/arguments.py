@@ -21,11 +21,6 @@ from sparkdl.config import apply_overrides
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
 from sparkdl.config.sections import DataConfig, TrainingConfig
 from sparkdl.data.ml_attributes import MAX_ENTRIES, list_string_indexer_classes
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.frames import convert_frame, is_rdd, is_spark_frame
-from sparkdl.data.source.opening import open_source
-from sparkdl.data.source.queries import detect_sparse_vectors
-from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fitting.arguments.function_losses import is_foreign_loss
@@ -41,6 +36,11 @@ from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Loss
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Optimizer
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.frames import convert_frame, is_rdd, is_spark_frame
+from sparkdl.read.source.opening import open_source
+from sparkdl.read.source.queries import detect_sparse_vectors
+from sparkdl.read.spark.columns import match_columns
 from sparkdl.storage.encryption import create_plain_temporary_folder
 from sparkdl.strategies import LBFGS
 from sparkdl.strategies.traits import get_traits

@@ -15,7 +15,6 @@ from pyspark.sql import DataFrame
 from sparkdl._base.devices import Device
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler
@@ -23,6 +22,7 @@ from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_se
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
+from sparkdl.read.spark.columns import quote_column
 from sparkdl.strategies import Strategy
 from sparkdl.tasks import OutputColumns
 from sparkdl.train.callbacks.base import Callback

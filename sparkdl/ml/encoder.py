@@ -24,15 +24,11 @@ from sparkdl import pretrained
 from sparkdl._base.device_jobs import DEFAULT_DEVICE, ScoringOptions, check_device
 from sparkdl._base.devices import Device
 from sparkdl.api.inference.placement import adapt_cost, place_job
+from sparkdl.api.inference.row_cost import estimate_encoder_cost
+from sparkdl.api.inference.scoring_tasks import split_for_scoring
 from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
-from sparkdl.data.names import select_sources
-from sparkdl.data.row_cost import estimate_encoder_cost
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.arrow_function import create_udf
-from sparkdl.data.spark.columns import find_columns, quote_column
-from sparkdl.data.spark.hadoop_fs import get_session_filesystem
-from sparkdl.data.spark.scoring_tasks import split_for_scoring
 from sparkdl.data.tabular.kinds.audio import open_recording
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import describe_image_value, load_image_value
@@ -40,6 +36,10 @@ from sparkdl.errors import ConfigError, DataError, ModelFormatError, reraise_as
 from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import SetParamsMixin
 from sparkdl.ml.persistence import StageReader, StageWriter
+from sparkdl.read.names import select_sources
+from sparkdl.read.spark.arrow_function import create_udf
+from sparkdl.read.spark.columns import find_columns, quote_column
+from sparkdl.read.spark.hadoop_fs import get_session_filesystem
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
 from sparkdl.tasks.decoders import to_list_column
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory

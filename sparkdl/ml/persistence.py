@@ -19,9 +19,9 @@ from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, 
 
 from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel, load
-from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
+from sparkdl.read.spark.hadoop_fs import get_session_filesystem
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.location import Location

@@ -22,7 +22,6 @@ from sparkdl.api.inference.spark import rename_inputs_to_training_names, transfo
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.ml_attributes import list_vector_sizes
-from sparkdl.data.source.frames import convert_frame, is_spark_frame
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.fit import fit
 from sparkdl.ml._perceptron import to_dense_form, to_sparse_form
@@ -37,6 +36,7 @@ from sparkdl.ml.params import FitParams, NetworkParams, SetParamsMixin, get_para
 from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.nn import Loss
+from sparkdl.read.source.frames import convert_frame, is_spark_frame
 from sparkdl.tasks import OutputColumns
 
 

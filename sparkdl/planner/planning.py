@@ -14,9 +14,6 @@ from sparkdl._base.text import format_table
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import TaskSlots, count_hosts
 from sparkdl.config import Config, load
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.frames import ArrowStream
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -32,6 +29,9 @@ from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.planner.spark import get_session, measure_cluster
 from sparkdl.planner.stages import MODE, PipelineSplitEstimate, simulate_pipeline_splits
 from sparkdl.planner.task import _ConfiguredFit, _describe_fit
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.frames import ArrowStream
+from sparkdl.read.source.opening import open_source
 from sparkdl.strategies import ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.registry import STRATEGIES

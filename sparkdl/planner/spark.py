@@ -14,7 +14,6 @@ from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config
 from sparkdl.config.sections import MeasuredNetworkSpeeds, NetworkLinkConfig
-from sparkdl.data.source.opening import open_source
 from sparkdl.doctor.checks import find_min_task_memory
 from sparkdl.doctor.network import NetworkProbeResult
 from sparkdl.errors import ConfigError, TrainingError
@@ -22,6 +21,7 @@ from sparkdl.nn import Sequential
 from sparkdl.planner import local_step
 from sparkdl.planner._sparse_updates import resolve_embedding_updates
 from sparkdl.planner.conditions import ClusterProfile
+from sparkdl.read.source.opening import open_source
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.train import FitSpec
 

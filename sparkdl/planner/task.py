@@ -13,7 +13,6 @@ from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
@@ -24,6 +23,7 @@ from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.plan.training_plan import FitPlan, plan_for_data
 from sparkdl.fitting.plan.workers import describe_cluster
 from sparkdl.fitting.shards.dataset import explain_preparation, prepare_spec, read_data
+from sparkdl.read.source.opening import open_source
 from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import FitSpec

@@ -23,10 +23,10 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.model import TrainedModel
 from sparkdl.data import Categories
-from sparkdl.data.io.python_times import unify_time_columns
-from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, InvalidRowError, MissingDependencyError, SparkdlError
 from sparkdl.nn.losses.graph import has_choices
+from sparkdl.read.io.python_times import unify_time_columns
+from sparkdl.read.names import match_row
 from sparkdl.serve.protocol import Query, Row
 from sparkdl.serve.rows import (
     add_rows_with_other_fields,

@@ -9,10 +9,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
-from sparkdl.data.io.scored_inputs import UnreadableInputError
-from sparkdl.data.names import match_row
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
+from sparkdl.read.io.scored_inputs import UnreadableInputError
+from sparkdl.read.names import match_row
 from sparkdl.serve.protocol import Row
 
 MAX_SPLITS = 256  # of rows with equal types, which are almost always invalid for the same reason

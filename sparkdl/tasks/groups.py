@@ -16,15 +16,15 @@ import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
 from sparkdl._base.versions import from_arrow_schema, to_arrow_schema
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string_array
-from sparkdl.data.io.options import SavedReaderSettings
-from sparkdl.data.names import select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.files import open_file_dataset
+from sparkdl.read.io.in_memory import to_arrow_table
+from sparkdl.read.io.normalize import decode_arrow_encodings, normalize_string_array
+from sparkdl.read.io.options import SavedReaderSettings
+from sparkdl.read.names import select_sources
 
 Frame = Any  # a Spark DataFrame or a pyarrow Table; PySpark is imported only for the former
 GroupFunction = Callable[[pa.Table, Array], pa.Table | pa.RecordBatch | Iterable[pa.RecordBatch]]
@@ -40,7 +40,7 @@ def is_spark(data: Frame) -> bool:
 
 def _quote(name: str) -> Any:
     """Return the Spark column of exactly this name."""
-    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.read.spark.columns import quote_column
 
     return quote_column(name)
 
@@ -57,7 +57,7 @@ def open_groups(data: Any, table: DataSpec, *, time: str | None = None, is_compl
     if isinstance(data, spark_frame):
         if data.isStreaming:
             raise DataError("Histories must be a batch DataFrame; got a stream. See docs/retraining.md#streams.")
-        from sparkdl.data.spark.columns import match_columns
+        from sparkdl.read.spark.columns import match_columns
 
         data = match_columns(data, names)
         require_columns_exactly_once(required, data.columns)
@@ -93,7 +93,7 @@ def _find_blanks(column: pa.Array) -> pa.Array:
 def _clean_spark_rows(data: Frame, names: Sequence[str]) -> Frame:
     from pyspark.sql import functions as F
 
-    from sparkdl.data.spark.files import get_saved_reader_settings
+    from sparkdl.read.spark.files import get_saved_reader_settings
 
     is_csv = _is_csv(get_saved_reader_settings(data))
     kinds = dict(data.dtypes)
@@ -139,7 +139,7 @@ def map_column(data: Frame, name: str, function: Callable[[pa.Array], pa.Array],
     if not is_spark(data):
         values = function(data[name].combine_chunks()).cast(dtype)
         return data.set_column(data.schema.get_field_index(name), name, values)
-    from sparkdl.data.spark.arrow_function import create_udf
+    from sparkdl.read.spark.arrow_function import create_udf
 
     (field,) = from_arrow_schema(pa.schema({name: dtype}))
     return data.withColumn(name, create_udf(partial(_map_batches, function, dtype), field.dataType)(_quote(name)))
@@ -155,7 +155,7 @@ def get_schema(data: Frame) -> pa.Schema:
     """Return the Arrow schema of the rows that a group function receives. Spark uses the session's time zone."""
     if not is_spark(data):
         return data.schema
-    from sparkdl.data.spark.columns import to_arrow_field
+    from sparkdl.read.spark.columns import to_arrow_field
 
     zone = data.sparkSession.conf.get("spark.sql.session.timeZone")
     return pa.schema([to_arrow_field(field, zone) for field in data.schema])

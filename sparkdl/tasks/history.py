@@ -14,14 +14,14 @@ import numpy as np
 from sparkdl._base.limits import check_memory
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data import DataFiles, DataInfo
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.copies import CopyTarget
-from sparkdl.data.io.files import FileDataset, open_file_dataset
-from sparkdl.data.io.normalize import trim_and_mask_missing
-from sparkdl.data.io.values import BOOLEAN, MISSING_MARKERS, PLAIN, parse_values
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.copies import CopyTarget
+from sparkdl.read.io.files import FileDataset, open_file_dataset
+from sparkdl.read.io.normalize import trim_and_mask_missing
+from sparkdl.read.io.values import BOOLEAN, MISSING_MARKERS, PLAIN, parse_values
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
 from sparkdl.tasks.groups import Frame, concat_marked, is_spark, open_groups
 from sparkdl.tasks.history_spec import HistorySpec

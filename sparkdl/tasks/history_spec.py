@@ -8,7 +8,7 @@ from dataclasses import fields
 from typing import Any, ClassVar, Self
 
 from sparkdl._base.codec.schema import Schema
-from sparkdl.data.io.values import TIME_FORMATS
+from sparkdl.read.io.values import TIME_FORMATS
 
 
 class HistorySpec(ABC):

@@ -12,16 +12,16 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data import DataFiles, DataInfo, PaddedTensor
-from sparkdl.data.io.copies import CopyTarget
-from sparkdl.data.io.files import FileDataset, open_file_dataset
-from sparkdl.data.io.options import ReaderOptions
-from sparkdl.data.names import select_fields
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.transforms.features import remove_head
 from sparkdl.nn.zoo.sequence import trim_padding
+from sparkdl.read.io.copies import CopyTarget
+from sparkdl.read.io.files import FileDataset, open_file_dataset
+from sparkdl.read.io.options import ReaderOptions
+from sparkdl.read.names import select_fields
 from sparkdl.train import Metric
 
 SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "mean": "--mean", "future": "--future"}

@@ -13,11 +13,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import parse_times
-from sparkdl.data.io.periods import write_periods_like
-from sparkdl.data.io.values import DAY_FIRST, ISO, MONTH_FIRST, TIME_FORMATS, normalize_number_or_date_strings
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.normalize import parse_times
+from sparkdl.read.io.periods import write_periods_like
+from sparkdl.read.io.values import DAY_FIRST, ISO, MONTH_FIRST, TIME_FORMATS, normalize_number_or_date_strings
 from sparkdl.tasks.groups import (
     Frame,
     drop_nulls,

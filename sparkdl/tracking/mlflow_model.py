@@ -20,8 +20,8 @@ from sparkdl._base.logs import inform
 from sparkdl.api.custom_code import list_model_classes
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.model import TrainedModel, load
-from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.errors import ConfigError, require_package
+from sparkdl.read.io.image_files import list_image_columns
 from sparkdl.storage.upgrade import check_format_version
 from sparkdl.tasks.registry import get_task
 from sparkdl.tracking._bundling import copy_imported_modules, copy_package

@@ -24,11 +24,11 @@ from sparkdl.api.inference.session_zone import (
 )
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import read_rows
-from sparkdl.data.io.arrow import VECTOR_FIELDS
-from sparkdl.data.io.image_files import list_image_columns
-from sparkdl.data.io.in_memory import add_struct_fields
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.arrow import VECTOR_FIELDS
+from sparkdl.read.io.image_files import list_image_columns
+from sparkdl.read.io.in_memory import add_struct_fields
 from sparkdl.tasks.registry import get_task
 
 if TYPE_CHECKING:

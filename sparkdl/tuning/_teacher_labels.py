@@ -15,11 +15,11 @@ from sparkdl._base.typing import Array
 from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
-from sparkdl.data.io.arrow import is_list
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import is_list
+from sparkdl.read.io.normalize import decode_arrow_encodings
+from sparkdl.read.source.opening import open_source
 from sparkdl.tasks import OutputColumns
 from sparkdl.tasks.groups import Frame, get_schema, is_spark
 
@@ -49,7 +49,7 @@ def lacks_labels(teacher: TrainedModel, data: Any) -> bool:
     if not {*labels} <= {*rows.schema.names}:
         return True
     if is_spark(rows):
-        from sparkdl.data.spark.columns import quote_column
+        from sparkdl.read.spark.columns import quote_column
 
         return any(not rows.where(quote_column(label).isNull()).isEmpty() for label in labels)
     return any(rows[label].null_count for label in labels)
@@ -61,7 +61,7 @@ def add_predictions(teacher: TrainedModel, rows: Frame) -> Frame:
     if is_spark(rows):
         from pyspark.sql import functions as F
 
-        from sparkdl.data.spark.columns import quote_column
+        from sparkdl.read.spark.columns import quote_column
 
         scored = teacher.transform(rows, PREDICTION, PROBABILITY, output_types="plain")
         for i, label in enumerate(labels):
@@ -117,7 +117,7 @@ def soften_labels(teacher: TrainedModel, scored: Frame, soft: float) -> Frame:
         scored = scored.select(names)
         batches = scored.to_batches() or [pa.RecordBatch.from_pylist([], scored.schema)]
         return pa.Table.from_batches(soften(iter(batches)))
-    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.read.spark.columns import quote_column
 
     scored = scored.select(*map(quote_column, names))
     schema = get_schema(scored)

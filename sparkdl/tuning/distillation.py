@@ -13,7 +13,6 @@ from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.data import DataInfo, Text
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
@@ -28,6 +27,7 @@ from sparkdl.fitting.run.quantiles import evaluate_on_validation_rows
 from sparkdl.fitting.shards.dataset import Dataset, read_data
 from sparkdl.nn import Layer
 from sparkdl.nn.losses.standardized import unwrap_loss
+from sparkdl.read.source.opening import open_source
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.tasks.registry import choose_task

@@ -38,9 +38,7 @@ from sparkdl.config.load import convert_argument_to_config
 from sparkdl.config.sections import TuneConfig
 from sparkdl.config.settings import RUN, flatten_settings, get_run_options
 from sparkdl.data import DataInfo
-from sparkdl.data.io.warnings import inherit_logged_warnings, warn_once
 from sparkdl.data.reading import ReadingOptions
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.fitting.arguments.base_models import identify_base_model
@@ -52,6 +50,8 @@ from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.plan.resume import find_starting_point
 from sparkdl.fitting.run.verdict import allow_for_selection
 from sparkdl.nn import Layer
+from sparkdl.read.io.warnings import inherit_logged_warnings, warn_once
+from sparkdl.read.source.opening import open_source
 from sparkdl.samplers import Sampler, Trial
 from sparkdl.samplers.independent import GridSearch
 from sparkdl.samplers.space import Distribution, Space

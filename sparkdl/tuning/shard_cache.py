@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from pyspark.sql import DataFrame
 
-    from sparkdl.data.source.frames import ArrowStream
+    from sparkdl.read.source.frames import ArrowStream
 
 type TrainingData = DataFrame | pd.DataFrame | ArrowStream | str | os.PathLike[str]
 

@@ -38,7 +38,9 @@ def delete(spark, name):
 )
 def test_scoring_in_place_keeps_the_other_writers_commit(spark, workspace, table, monkeypatch, action, count):
     form, name, out = table
-    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)  # so that the rows are read long before
+    monkeypatch.setattr(
+        "sparkdl.api.inference.row_cost.EXPENSIVE_OPERATIONS", 0
+    )  # so that the rows are read long before
     spark.sql(f"CREATE TABLE {name} USING {form} AS {ROWS}")
     command = ["predict", workspace.model, out, out, "--overwrite", "--probability", "", *ALLOW_CODE]
     if form == "iceberg":

@@ -82,7 +82,7 @@ def without_spark(monkeypatch):
 
 @pytest.fixture
 def expensive(monkeypatch):
-    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    monkeypatch.setattr("sparkdl.api.inference.row_cost.EXPENSIVE_OPERATIONS", 0)
 
 
 def append(folder):

@@ -17,9 +17,9 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec
+from sparkdl.api.inference.row_cost import RowCost
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data import Text
-from sparkdl.data.row_cost import RowCost
 
 pytestmark = pytest.mark.versions
 

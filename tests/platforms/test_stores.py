@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
-from sparkdl.data.spark.hadoop_fs import get_session_filesystem
+from sparkdl.read.spark.hadoop_fs import get_session_filesystem
 from sparkdl.storage.access import Access
 from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.hadoop_files import HadoopFiles

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pandas as pd
 
-from sparkdl.data.spark.arrow_function import create_udf
+from sparkdl.read.spark.arrow_function import create_udf
 
 COLUMNS = ["task", "rows", "chars", "start", "end"]
 

@@ -7,8 +7,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
-from sparkdl.data.spark._known_plans import classify_query
-from sparkdl.data.spark.scoring_tasks import plan_input
+from sparkdl.api.inference.scoring_tasks import plan_input
+from sparkdl.read.spark.known_plans import classify_query
 from tests.support.commands import require_success
 from tests.support.pretrained import GOLDEN
 

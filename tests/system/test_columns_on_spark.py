@@ -16,11 +16,11 @@ from pyspark.sql import functions as F
 import sparkdl
 from sparkdl._base.versions import create_dataframe
 from sparkdl.data import Number, Text, read_path
-from sparkdl.data.spark.columns import match_columns, quote_name
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.lake import Registry, ServedModel, monitor, retrain
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
+from sparkdl.read.spark.columns import match_columns, quote_name
 from tests.conftest import DRAW
 
 pytestmark = pytest.mark.versions

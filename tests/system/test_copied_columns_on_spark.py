@@ -11,9 +11,9 @@ import pytest
 
 from sparkdl._base.spark_settings import override_setting
 from sparkdl.config import from_dict
-from sparkdl.data.spark.server_files import pin_input_on_server
 from sparkdl.errors import ConflictError
 from sparkdl.lake import retrain
+from sparkdl.read.spark.server_files import pin_input_on_server
 from tests.conftest import DRAW
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.copies import MODEL, PARTITIONS, check_two_writes, read_output

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import sparkdl
-from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.errors import ConfigError
+from sparkdl.read.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_temporary_path
 from sparkdl.storage.filesystems import open_filesystem

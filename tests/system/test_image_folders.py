@@ -17,11 +17,11 @@ from sparkdl.__main__ import main
 from sparkdl.cli import _encoders, _engine, _image_columns
 from sparkdl.cli.commands import train
 from sparkdl.data import read_path
-from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses import kinds
 from sparkdl.ml import PretrainedEncoder
+from sparkdl.read.io.files import open_file_dataset
 from tests.support.pretrained import GOLDEN
 
 CLASSES = {"red, dark": 0, "sky blue": 2}  # the bright channel of each

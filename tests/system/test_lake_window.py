@@ -131,7 +131,7 @@ def test_partition_without_labels_is_scored_but_not_trained_on(spark, tmp_path):
 
 @pytest.mark.parametrize("file_format", ["parquet", "csv"])
 def test_a_scored_partition_needs_the_features_in_each_file(spark, tmp_path, monkeypatch, file_format):
-    monkeypatch.setattr("sparkdl.data.spark.scored_files.MAX_FOOTERS", 1)
+    monkeypatch.setattr("sparkdl.read.spark.scored_files.MAX_FOOTERS", 1)
     rows = pd.DataFrame({"x": np.arange(40) + 0.5, "y": np.arange(40) / 7})
     (folder := tmp_path / "lake/day=1").mkdir(parents=True)
     for name, part in {"a": rows, "b": rows.rename(columns={"x": "x_cm"}), "c": rows}.items():

@@ -6,10 +6,10 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import DataSpec
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
+from sparkdl.read.io.files import open_file_dataset
+from sparkdl.read.layouts.folders import describe_folder
 from tests.support.layouts import LAYOUTS, write_files, write_photos_and_masks, write_table
 
 

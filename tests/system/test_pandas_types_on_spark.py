@@ -17,10 +17,10 @@ import pytest
 from sparkdl.__main__ import main
 from sparkdl._base.spark_settings import override_setting
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark import parquet_types
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.lake.sources.factory import open_source
+from sparkdl.read.spark import parquet_types
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -18,8 +18,8 @@ from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parallelism import count_reading_tasks, distribute_rows, distribute_scan
-from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
 from sparkdl.errors import DataError, TrainingError
+from sparkdl.read.spark.parquet_scan import try_build_pyarrow_scan
 from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
 from tests.support.pretrained import GOLDEN, make_images
 from tests.support.spark_processes import ROOT

@@ -19,10 +19,10 @@ from pyspark.mllib.regression import LabeledPoint
 from pyspark.sql import DataFrame, Row, SparkSession
 
 import sparkdl
-from sparkdl.data.source._rdds import _infer_partition_types, _to_record
-from sparkdl.data.source.frames import convert_frame
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml import NeuralNetworkClassifier
+from sparkdl.read.source._rdds import _infer_partition_types, _to_record
+from sparkdl.read.source.frames import convert_frame
 from tests.support.spark_processes import environment
 
 QUICK = {"training": {"epochs": 1}, "workers": 1}
@@ -143,7 +143,7 @@ def test_errors_are_raised_on_the_driver(spark: SparkSession) -> None:
 def test_a_spark_context_needs_no_session(tmp_path) -> None:
     script = (
         "from pyspark import SparkConf, SparkContext\n"
-        "from sparkdl.data.source.frames import convert_frame\n"
+        "from sparkdl.read.source.frames import convert_frame\n"
         "with SparkContext('local[1]', conf=SparkConf().set('spark.ui.enabled', 'false')) as context:\n"
         "    assert convert_frame(context.parallelize([([1.0], 0)])).columns == ['features', 'label']\n"
     )

@@ -101,7 +101,7 @@ def count_spark_rows(tmp_path, job, stop=None):
 
 @pytest.mark.versions
 def test_a_network_without_a_tokenizer_continues(count_rows, tmp_path, monkeypatch):
-    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    monkeypatch.setattr("sparkdl.api.inference.row_cost.EXPENSIVE_OPERATIONS", 0)
     rows = pd.DataFrame({"x": range(320), "y": ["a", "b"] * 160})
     rows.to_parquet(tmp_path / "in.parquet")
     model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(["x"], "y"), epochs=1, workers=1)
@@ -129,7 +129,7 @@ def test_a_stopped_job_continues_and_gives_the_same_output(folder, count_rows, c
 
 
 def test_a_changed_image_at_the_same_path_is_scored_again(count_rows, tmp_path, monkeypatch):
-    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    monkeypatch.setattr("sparkdl.api.inference.row_cost.EXPENSIVE_OPERATIONS", 0)
     rows = pd.DataFrame({"image": [str(tmp_path / f"{row}.png") for row in range(FEW_ROWS)]})
     rows.to_parquet(tmp_path / "in.parquet")
 

@@ -16,14 +16,14 @@ from pyspark.sql import functions as F
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl._base.spark_settings import override_setting
+from sparkdl.api.inference import scoring_tasks
+from sparkdl.api.inference.row_cost import RowCost
+from sparkdl.api.inference.scoring_tasks import split_for_scoring
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import Text
-from sparkdl.data.row_cost import RowCost
-from sparkdl.data.spark import scoring_tasks
-from sparkdl.data.spark._input_plan import explain
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from sparkdl.read.spark.input_plan import explain
 from tests.support.pretrained import GOLDEN
 from tests.support.scoring_ledger import read_ledger, record_batches
 
@@ -83,7 +83,7 @@ def model():
 @pytest.fixture
 def network(monkeypatch):
     """A classifier of the ids that counts as expensive, and needs no tokenizer."""
-    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    monkeypatch.setattr("sparkdl.api.inference.row_cost.EXPENSIVE_OPERATIONS", 0)
     rows = pa.table({"id": np.arange(40.0), "y": ["a", "b"] * 20})
     return sparkdl.fit(rows, "mlp", DataSpec(["id"], "y"), epochs=1, workers=1)
 

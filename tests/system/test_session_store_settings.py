@@ -5,12 +5,12 @@ import pytest
 
 import sparkdl
 from sparkdl.backends.threads import LocalBackend
-from sparkdl.data.spark.hadoop_fs import get_session_filesystem
-from sparkdl.data.spark.location import locate
-from sparkdl.data.spark.tables import read_table
-from sparkdl.data.tables.scans import TableSource
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.tables import create_delta_writer
+from sparkdl.read.spark.hadoop_fs import get_session_filesystem
+from sparkdl.read.spark.location import locate
+from sparkdl.read.spark.tables import read_table
+from sparkdl.read.tables.scans import TableSource
 from sparkdl.storage.filesystems import open_filesystem
 from tests.support.s3 import SECRET, run_s3_server
 

@@ -13,11 +13,11 @@ import pytest
 from pyspark.sql import functions as F
 
 from sparkdl import DataSpec
-from sparkdl.data.io.files import BATCH_BYTES, read_parquet_batches
-from sparkdl.data.spark import parquet_scan as spark_scan
-from sparkdl.data.spark.columns import prepare_arrow_transfer
 from sparkdl.data.spark.materialize import write_shards
-from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
+from sparkdl.read.io.files import BATCH_BYTES, read_parquet_batches
+from sparkdl.read.spark import parquet_scan as spark_scan
+from sparkdl.read.spark.columns import prepare_arrow_transfer
+from sparkdl.read.spark.parquet_scan import try_build_pyarrow_scan
 
 NAMES = ["text", "whole", "odd . name", "part"]
 SPEC = DataSpec(("whole", "text", "odd . name"), "part", columns={"whole": "category"}, valid_fraction=0.2)

@@ -9,9 +9,9 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl.data.source.opening import open_source
-from sparkdl.data.source.spark import SparkSource
 from sparkdl.ml import NeuralNetworkClassifier
+from sparkdl.read.source.opening import open_source
+from sparkdl.read.source.spark import SparkSource
 from sparkdl.tuning import distill
 
 ZONE = "spark.sql.session.timeZone"

@@ -6,9 +6,9 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl.api.inference.scoring_tasks import split_for_scoring
 from sparkdl.cli.commands import predict
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.scoring_tasks import split_for_scoring
 from sparkdl.lake.validation.statistics import classify_columns
 from tests.support.speech import WHISPER, encode, make_sound
 
@@ -60,7 +60,7 @@ def test_recordings_are_not_monitored_as_images(spark, model):
 
 
 def test_a_resumable_job_does_not_warn_of_its_own_tasks(spark, model, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("sparkdl.data.spark.scoring_tasks.LONG_TASK_S", 0)
+    monkeypatch.setattr("sparkdl.api.inference.scoring_tasks.LONG_TASK_S", 0)
     monkeypatch.setattr("sparkdl.lake.output.resuming.MIN_ROWS", 1)
     monkeypatch.setattr(predict, "is_spark_requested", lambda _: True)
     model.save(tmp_path / "model")

@@ -215,7 +215,7 @@ class IcebergWriter:
 
 @pytest.mark.parametrize("writer_type", [DeltaWriter, IcebergWriter])
 def test_random_history_matches_the_writer_and_a_dict_of_rows(spark, tmp_path, monkeypatch, writer_type):
-    monkeypatch.setattr("sparkdl.data.tables.scans.MIN_TASK_BYTES", 1)
+    monkeypatch.setattr("sparkdl.read.tables.scans.MIN_TASK_BYTES", 1)
     rng, columns, expected = random.Random(DRAW), ["x"], {}
     writer = writer_type(tmp_path, pa.schema(dict.fromkeys(["id", "day", "x"], pa.int64())))
     operations = ["append", *rng.sample(2 * ["append", "delete", "merge", "compact", "add_column"], 10)]

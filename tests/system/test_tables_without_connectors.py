@@ -11,9 +11,9 @@ import pytest
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.spark.files import read_files as read_data
-from sparkdl.data.tables.session_settings import resolve_for_deltalake
 from sparkdl.errors import ConfigError
 from sparkdl.lake.sources.factory import open_source
+from sparkdl.read.tables.session_settings import resolve_for_deltalake
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.releases import GOLDEN, make_rows
 from tests.support.spark_processes import environment

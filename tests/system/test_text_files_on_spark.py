@@ -18,9 +18,10 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import read_path
-from sparkdl.data.io.zones import to_naive_local_time
-from sparkdl.data.spark.files import get_saved_reader_settings, read_files
+from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
+from sparkdl.read.io.zones import to_naive_local_time
+from sparkdl.read.spark.files import get_saved_reader_settings
 from tests.support.commands import require_success, run_command
 from tests.support.text_files import REJECTED, ROWS, SPEC, VARIANTS
 

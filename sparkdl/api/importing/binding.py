@@ -18,7 +18,6 @@ from sparkdl.api.importing.column_types import (
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.specs import expect_image_files
 from sparkdl.data import Number, PaddedTensor, Tensor
-from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import RawString
 from sparkdl.errors import ConfigError, DataError
@@ -26,6 +25,7 @@ from sparkdl.nn import OperatorGraph
 from sparkdl.nn.imported import ImportRecord
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step, iter_references
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
+from sparkdl.read.io.arrow import get_logical_type
 
 # The operators that pass integers on, and those whose results depend on their last digits.
 KEEPING = {"add", "clamp", "getitem", "index", "reshape", "round", "select", "slice", "split", "sub", "to", "unbind"}

@@ -11,7 +11,12 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data import Number
-from sparkdl.data.io.arrow import (
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.text.detection import SAMPLE_ROWS
+from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import (
     get_logical_type,
     is_binary_type,
     is_integral_type,
@@ -20,14 +25,9 @@ from sparkdl.data.io.arrow import (
     is_number,
     is_text,
 )
-from sparkdl.data.io.columns import measure_value
-from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import open_source, reopen
-from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.errors import DataError
+from sparkdl.read.io.columns import measure_value
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import open_source, reopen
 from sparkdl.tasks.registry import choose_task
 
 Element = Literal["float", "int64", "bool", "string", "other"]

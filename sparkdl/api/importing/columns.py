@@ -22,10 +22,7 @@ from sparkdl.api.importing.column_types import Column, describe_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.data import DataInfo, Number, PaddedTensor
-from sparkdl.data.io.arrow import get_logical_type, is_binary_type
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.source.frames import is_instance
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec, decode_like_torchvision, imply_pixel_scale
 from sparkdl.data.stats.finalize import build_channel_normalizer
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -34,6 +31,9 @@ from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, OperatorGraph
 from sparkdl.nn.operators.program import Argument
+from sparkdl.read.io.arrow import get_logical_type, is_binary_type
+from sparkdl.read.source.frames import is_instance
+from sparkdl.read.source.opening import open_source
 
 LIST_LENGTH = 8  # the length at which lists of varying length are exported if there are no example rows
 MIN_PIXELS = 64  # of an array that may be an image

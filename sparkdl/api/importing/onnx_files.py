@@ -20,7 +20,6 @@ from sparkdl.api.importing.columns import LIST_LENGTH, SHAPE_REMEDY, Network, de
 from sparkdl.api.importing.onnx_runtime import build_runtime_network
 from sparkdl.api.importing.outputs import name_final_operator
 from sparkdl.data import Tensor
-from sparkdl.data.names import match_column_name_case
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import RawString
 from sparkdl.errors import ConfigError
@@ -41,6 +40,7 @@ from sparkdl.nn.onnx.editing import (
 from sparkdl.nn.onnx.source import reject_random_layers
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.transforms.logits import split_final_activation
+from sparkdl.read.names import match_column_name_case
 
 READ_NAN = ("Imputer", "IsNaN", "TreeEnsemble")  # prefixes of the operators for which NaN is a missing value
 

@@ -11,7 +11,6 @@ from sparkdl._base.inputs import LABEL_PADDING
 from sparkdl.api.importing.binding import list_declared_shapes
 from sparkdl.api.importing.column_types import Column, has_positions, scales_arrays
 from sparkdl.data import PaddedTensor, Tensor
-from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.operators.program import Argument, iter_references
@@ -20,6 +19,7 @@ from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
 from sparkdl.nn.torch.capture import FixedLengthError, reject_torchscript
 from sparkdl.nn.torch.losses import computes_same_loss, create_token_loss, wrap_own_loss
 from sparkdl.nn.torch.modules import ImportedModule, import_for_inputs
+from sparkdl.read.io.arrow import get_logical_type, is_list
 from sparkdl.tasks.registry import is_fallback_loss, rules_out_classes
 
 PIXELS = "input:pixels"

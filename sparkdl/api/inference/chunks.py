@@ -12,13 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.names import match_column_name_case
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.frames import convert_frame, is_instance, is_spark_frame
 from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import CHARS_PER_TOKEN
 from sparkdl.errors import ConfigError, DataError
@@ -28,6 +22,12 @@ from sparkdl.nn.layers.encoder_decoder import EncoderDecoder
 from sparkdl.nn.layers.text_readers import HypothesisScorer, PairEncoder
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.windows import Windows
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.files import open_file_dataset
+from sparkdl.read.io.in_memory import to_arrow_table
+from sparkdl.read.io.normalize import decode_arrow_encodings
+from sparkdl.read.names import match_column_name_case
+from sparkdl.read.source.frames import convert_frame, is_instance, is_spark_frame
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -92,8 +92,8 @@ class Chunker:
         from pyspark.sql import functions as F
 
         from sparkdl._base.versions import from_arrow_schema
-        from sparkdl.data.spark.arrow_function import create_udf
-        from sparkdl.data.spark.columns import quote_column
+        from sparkdl.read.spark.arrow_function import create_udf
+        from sparkdl.read.spark.columns import quote_column
 
         source = self.find_source(df.columns)
         if not (kind := df.schema[source].dataType.simpleString()).startswith(("string", "varchar", "char", "void")):

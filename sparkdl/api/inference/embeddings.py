@@ -12,9 +12,9 @@ from sparkdl._base.fields import check_choice
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.source.frames import convert_like, is_spark_frame
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_column_encoders
+from sparkdl.read.source.frames import convert_like, is_spark_frame
 from sparkdl.storage.tensors import select_and_strip_prefix
 from sparkdl.tasks import OutputColumns
 from sparkdl.tasks.lifecycle import Network

@@ -13,13 +13,13 @@ from pyspark.sql import functions as F
 
 from sparkdl._base.logs import inform
 from sparkdl.data import DataInfo
-from sparkdl.data.io.scored_inputs import ONE_FILE, LenientColumns, UnreadableInputError
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.location import to_display_path
-from sparkdl.data.spark.scored_files import find_file_column, require_features_in_query
 from sparkdl.data.stats import dataset
 from sparkdl.data.tabular import records, warnings
 from sparkdl.data.tabular.kinds.base import TableColumn
+from sparkdl.read.io.scored_inputs import ONE_FILE, LenientColumns, UnreadableInputError
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.location import to_display_path
+from sparkdl.read.spark.scored_files import find_file_column, require_features_in_query
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.tasks.groups import collect
 

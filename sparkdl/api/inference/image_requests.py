@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from sparkdl._base.audio import AUDIO_SIGNATURE
 from sparkdl.data import DataInfo
-from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, is_image_path
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.image_files import list_image_columns
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -20,17 +20,17 @@ from sparkdl.api.inference.scoring import _reshape_samples
 from sparkdl.api.sources import read_rows
 from sparkdl.data import Audio, Categories, Chat, DataInfo, Image, PaddedTensor, Tensor, Text
 from sparkdl.data.conventions.chats import is_message
-from sparkdl.data.io.in_memory import is_vector
-from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS
-from sparkdl.data.io.python_times import unify_time_columns
-from sparkdl.data.names import get_members, match_row
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.array_pairs import convert_features
-from sparkdl.data.source.frames import ArrowStream, convert_frame, is_instance, is_rdd, is_spark_frame
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.data.vision.views import Box
 from sparkdl.errors import ConfigError, DataError, reraise_as
+from sparkdl.read.io.in_memory import is_vector
+from sparkdl.read.io.options import COMPRESSIONS, EXTENSIONS
+from sparkdl.read.io.python_times import unify_time_columns
+from sparkdl.read.names import get_members, match_row
+from sparkdl.read.source.array_pairs import convert_features
+from sparkdl.read.source.frames import ArrowStream, convert_frame, is_instance, is_rdd, is_spark_frame
 
 if TYPE_CHECKING:
     import pandas as pd

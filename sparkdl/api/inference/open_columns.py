@@ -9,8 +9,8 @@ from typing import Any, cast
 
 from sparkdl.api.registries import BINDERS
 from sparkdl.data import DataInfo
-from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.text.encoders import is_finished
+from sparkdl.read.source.frames import convert_frame
 
 PAIR = ("text", "text_pair")
 OPEN = "open_columns"  # the key in `DataInfo.detected` of a model whose user has named no features

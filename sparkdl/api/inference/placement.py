@@ -12,13 +12,13 @@ import pyarrow as pa
 
 from sparkdl._base.device_jobs import ScoringOptions, choose_local_device, count_device_rows
 from sparkdl._base.devices import ASSIGN, Device, DeviceSlot, has_gpu_driver
+from sparkdl.api.inference.row_cost import RowCost
 from sparkdl.data import DataInfo
-from sparkdl.data.row_cost import RowCost
-from sparkdl.data.source.frames import is_spark_frame
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import set_encoder_device
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Model
+from sparkdl.read.source.frames import is_spark_frame
+from sparkdl.read.source.opening import open_source
 
 TEXT_FACTOR = 4  # most texts are longer than `RowCost` assumes
 TASK_SPEEDUP = 100  # of a task with a GPU over one with a core
@@ -65,9 +65,9 @@ def place_job(
             limit = count_device_rows(weigh_row(cost)) if has_gpu_driver() else math.inf
             setting = choose_local_device(limit < math.inf and source.count_rows() >= limit)
         return setting, options
+    from sparkdl.api.inference.scoring_tasks import estimate_rows, plan_input
     from sparkdl.backends.spark.gpus import GpuSettings
     from sparkdl.data.spark.parallelism import count_slots
-    from sparkdl.data.spark.scoring_tasks import estimate_rows, plan_input
 
     spark = spark or data.sparkSession
     settings = GpuSettings.read(spark)

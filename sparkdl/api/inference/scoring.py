@@ -22,14 +22,12 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.placement import place_model, read_ahead, weigh_row
+from sparkdl.api.inference.row_cost import COPY, RowCost, estimate_row_cost
 from sparkdl.api.inference.small_network import SmallNetwork
 from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import DataInfo, Number, Tensor, Text, Words
 from sparkdl.data.info import get_statistics
-from sparkdl.data.io.normalize import find_present_values
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
-from sparkdl.data.names import match_batch
-from sparkdl.data.row_cost import COPY, RowCost, estimate_row_cost
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, features_to_array, labeled_batch_to_arrays
 from sparkdl.data.spec import DataSpec
@@ -42,6 +40,8 @@ from sparkdl.errors import ConfigError, DataError, InvalidRowError
 from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions, has_choices
 from sparkdl.nn.losses.standardized import unwrap_loss
+from sparkdl.read.io.normalize import find_present_values
+from sparkdl.read.names import match_batch
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES

@@ -11,10 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data import DataInfo
-from sparkdl.data.io.zones import normalize_zone, to_naive_local_time
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.errors import DataError
+from sparkdl.read.io.zones import normalize_zone, to_naive_local_time
 
 # By which the clocks of any time zone go back.
 CLOCK_CHANGES = tuple(timedelta(minutes=minutes) for minutes in (-120, -60, -30, 30, 60, 120))

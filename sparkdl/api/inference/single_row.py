@@ -20,19 +20,19 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.data import Category, DataInfo
-from sparkdl.data.io.normalize import normalize_string_array, trim_and_mask_missing
-from sparkdl.data.io.python_times import convert_numpy_time
-from sparkdl.data.io.scored_inputs import MAX_UNREADABLE, LenientColumns
-from sparkdl.data.names import match_row
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
-from sparkdl.data.source.frames import is_instance
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import is_plain_number
 from sparkdl.data.tabular.vocabulary import FIRST
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS
 from sparkdl.errors import DataError
+from sparkdl.read.io.normalize import normalize_string_array, trim_and_mask_missing
+from sparkdl.read.io.python_times import convert_numpy_time
+from sparkdl.read.io.scored_inputs import MAX_UNREADABLE, LenientColumns
+from sparkdl.read.names import match_row
+from sparkdl.read.source.frames import is_instance
 
 MAX_CACHED = 50_000  # encoded values per column; half of them may be preloaded from the vocabulary
 MAX_CACHED_CHARS = 200

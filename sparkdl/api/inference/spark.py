@@ -22,17 +22,27 @@ from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
 from sparkdl.api.inference.executor_warnings import check_dataframe, create_relay, relay_warnings
 from sparkdl.api.inference.placement import adapt_cost
+from sparkdl.api.inference.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
+from sparkdl.api.inference.scoring_tasks import estimate_rows, plan_input, split_planned_rows
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.compiled.dispatch import is_left_to_size, iterate_with_numpy, use_numpy_in_thread
 from sparkdl.data import DataInfo
-from sparkdl.data.io.scored_inputs import LenientColumns
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
-from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.arrow_function import create_udf
-from sparkdl.data.spark.columns import (
+from sparkdl.data.spark.handles import exclude_modules_from_gc
+from sparkdl.data.spark.materialize import resolve_dataframe_storage
+from sparkdl.data.spark.parallelism import is_long_scoring_job
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.nn import Layer, fuse_for_inference
+from sparkdl.nn.table_scoring import TableScorer
+from sparkdl.nn.transforms.quantize import count_quantizable_madds
+from sparkdl.ops.int8 import Int8Matrix, has_int8_kernel
+from sparkdl.read.io.scored_inputs import LenientColumns
+from sparkdl.read.spark.arrow_function import create_udf
+from sparkdl.read.spark.columns import (
     Groups,
     combine_columns_into_arrays,
     find_columns,
@@ -41,17 +51,7 @@ from sparkdl.data.spark.columns import (
     quote_column,
     split_arrays_into_columns,
 )
-from sparkdl.data.spark.handles import exclude_modules_from_gc
-from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
-from sparkdl.data.spark.materialize import resolve_dataframe_storage
-from sparkdl.data.spark.parallelism import is_long_scoring_job
-from sparkdl.data.spark.scoring_tasks import estimate_rows, plan_input, split_planned_rows
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import Layer, fuse_for_inference
-from sparkdl.nn.table_scoring import TableScorer
-from sparkdl.nn.transforms.quantize import count_quantizable_madds
-from sparkdl.ops.int8 import Int8Matrix, has_int8_kernel
+from sparkdl.read.spark.libsvm import build_resized_columns, resize_libsvm_columns
 from sparkdl.spark.jobs import require_running_session
 from sparkdl.spark.waits import watch_jobs
 

@@ -19,12 +19,12 @@ from sparkdl.api.inspection.error_analysis import (
     _shrink,
 )
 from sparkdl.data import DataInfo, Image
-from sparkdl.data.io.arrow import is_list, is_text
-from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import load_image_value
+from sparkdl.read.io.arrow import is_list, is_text
+from sparkdl.read.io.columns import get_decoded_column
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 

@@ -19,9 +19,9 @@ from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.sources import check_scored_rows
 from sparkdl.dashboard.card import render_comparison
 from sparkdl.data.labels import drop_spellings
-from sparkdl.data.source.frames import convert_frame
-from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.source.frames import convert_frame
+from sparkdl.read.source.opening import open_source
 from sparkdl.train import MetricSet
 from sparkdl.train.callbacks.monitor import HIGHER_IS_BETTER, LOWER_IS_BETTER, get_metric_direction
 from sparkdl.train.metrics import F1, Accuracy, ConfusionMatrix, Precision, Recall

@@ -15,11 +15,11 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.errors import DataError
 from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.transforms.channel_order import takes_channels_first
+from sparkdl.read.source.opening import open_source
 
 # size of the sample, counting network inputs and outputs
 MAX_ROWS = 20_000

@@ -22,10 +22,10 @@ from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError, InvalidRowError
 from sparkdl.nn.table_scoring import MAX_ROWS, TableScorer
+from sparkdl.read.source.opening import open_source
 from sparkdl.strategies.copies import has_clusters
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult

@@ -12,8 +12,6 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.io.quantities import SECONDS
-from sparkdl.data.names import match_batch
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -21,6 +19,8 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.kept_events import select_events, store_events
 from sparkdl.data.tabular.kinds.base import Feature
+from sparkdl.read.io.quantities import SECONDS
+from sparkdl.read.names import match_batch
 from sparkdl.tasks.classification import expand_binary_probabilities
 
 MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.

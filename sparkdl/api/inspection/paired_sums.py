@@ -30,10 +30,10 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import ValidatedLabeledRows
-from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, reraise_as
+from sparkdl.read.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks import Task

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.inference.placement import place_model
+from sparkdl.api.inference.row_cost import RowCost
 from sparkdl.api.model_methods.base import ModelBase
-from sparkdl.data.row_cost import RowCost
-from sparkdl.data.source.frames import convert_frame, convert_like, is_spark_frame
 from sparkdl.errors import ConfigError
+from sparkdl.read.source.frames import convert_frame, convert_like, is_spark_frame
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import require_task
 

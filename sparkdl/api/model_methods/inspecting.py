@@ -16,13 +16,13 @@ from sparkdl.api.inference.open_columns import bind_columns, binds_columns
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.model_methods.base import ModelBase
-from sparkdl.data.source.frames import convert_frame
-from sparkdl.data.source.opening import open_source
 from sparkdl.defaults.resolved import format_rows
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.summary import UnquotedReprString
+from sparkdl.read.source.frames import convert_frame
+from sparkdl.read.source.opening import open_source
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.train import Metric
 

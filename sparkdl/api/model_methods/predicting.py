@@ -17,8 +17,8 @@ from sparkdl.api.inference.predictor import Predictor
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.api.model_methods.base import ModelBase
 from sparkdl.api.registries import EXPORTERS
-from sparkdl.data.source.frames import convert_frame, is_spark_frame
 from sparkdl.errors import DataError
+from sparkdl.read.source.frames import convert_frame, is_spark_frame
 from sparkdl.tasks import OutputColumns
 
 if TYPE_CHECKING:

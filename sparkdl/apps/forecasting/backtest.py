@@ -9,9 +9,9 @@ import numpy as np
 
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.apps.forecasting.task import Forecasting, name_levels
-from sparkdl.data.source.frames import convert_frame, convert_like
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.fit import fit
+from sparkdl.read.source.frames import convert_frame, convert_like
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset

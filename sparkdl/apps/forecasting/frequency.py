@@ -15,8 +15,8 @@ import pyarrow as pa
 
 from sparkdl._base.limits import MAX_INTEGER, check_limit
 from sparkdl._base.typing import Array
-from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.zones import to_naive_local_time
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.time_columns import convert_times, find_placeholders, restore_times
 

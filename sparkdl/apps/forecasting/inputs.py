@@ -12,8 +12,6 @@ import pyarrow.compute as pc
 
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.data import Category, DataSpec, Number, Time
-from sparkdl.data.io.arrow import is_number, is_text
-from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.column_types import describe_parsing, kind_from_json
 from sparkdl.data.tabular.event_fields import Field
@@ -21,6 +19,8 @@ from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.string_columns import INTEGER
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.reading import guess_columns
+from sparkdl.read.io.arrow import is_number, is_text
+from sparkdl.read.io.quantities import is_time_span
 from sparkdl.tasks.groups import Frame, count_values, get_schema, map_column
 
 SAMPLED_VALUES = 2000  # the most frequent ones, which do not depend on the order of the rows

@@ -27,10 +27,10 @@ from sparkdl.apps.forecasting.frequency import (
 )
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.data import Category
-from sparkdl.data.io.normalize import normalize_string_array
 from sparkdl.data.tabular.event_fields import Field
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import DataError
+from sparkdl.read.io.normalize import normalize_string_array
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.frequency import DAY, WEEK, Frequency, Times, parse_frequency, read_times, write_times
 from sparkdl.apps.forecasting.panel import name_series, read_numbers
 from sparkdl.apps.forecasting.spec import SERIES, VALUE, TimeSeries
-from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import is_text
 from sparkdl.tasks.groups import Frame, count_values, get_schema, map_groups
 
 FIRST_MONDAY = 4 * DAY

@@ -16,8 +16,8 @@ from sparkdl.apps.forecasting.frequency import Frequency
 from sparkdl.apps.forecasting.inputs import Kinds
 from sparkdl.apps.forecasting.panel import Panel, read_amounts, read_numbers, take
 from sparkdl.apps.forecasting.spec import SERIES, VALUE, TimeSeries
-from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.arrow import is_text
 from sparkdl.tasks.groups import Frame, GroupFunction, count_values, get_schema, is_spark, map_groups, summarize_groups
 from sparkdl.tasks.time_columns import detect_time_format
 

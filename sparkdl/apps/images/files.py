@@ -18,8 +18,6 @@ from sparkdl._base.images import PixelRange, open_reduced_image, read_deep_pixel
 from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
 from sparkdl._base.typing import Shape
 from sparkdl.data import DataInfo
-from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
-from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec, add_guesses, forbids_cropping, list_guesses
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.decode import spark_image_to_array
@@ -29,6 +27,8 @@ from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_
 from sparkdl.data.vision.views import ANY_RANGE
 from sparkdl.errors import ConfigError
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
+from sparkdl.read.io.arrow import get_logical_type, is_spark_image_type, is_text
+from sparkdl.read.source.base import Source
 
 log = logging.getLogger(__name__)
 

@@ -13,12 +13,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.frames import convert_frame
-from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
+from sparkdl.read.io.in_memory import to_arrow_table
+from sparkdl.read.io.normalize import decode_arrow_encodings
+from sparkdl.read.source.frames import convert_frame
+from sparkdl.read.source.opening import open_source
 from sparkdl.tasks.groups import Frame
 
 MAX_ITEMS = 2**24 - 1  # float32 inputs hold these numbers exactly

@@ -14,10 +14,10 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.catalog import Catalog, cast_ids, check_ids_exact
 from sparkdl.apps.recommendation.spec import Interactions
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.hashing import hash_column, mix64
 from sparkdl.errors import DataError
 from sparkdl.ops.packed_histories import concat_ranges
+from sparkdl.read.io.arrow import is_text
 from sparkdl.tasks.decoders import to_list_column
 from sparkdl.tasks.time_columns import convert_times, find_placeholders
 

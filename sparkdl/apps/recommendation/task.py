@@ -25,9 +25,9 @@ from sparkdl.apps.recommendation.ranking import LIST_METRICS, RankMetric, RankSp
 from sparkdl.apps.recommendation.recommender import LATER, Recommender
 from sparkdl.apps.recommendation.spec import Interactions, check_count
 from sparkdl.data import DataInfo
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError, reraise_as
+from sparkdl.read.io.arrow import is_text
 from sparkdl.tasks.groups import (
     Frame,
     GroupFunction,

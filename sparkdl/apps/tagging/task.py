@@ -17,10 +17,6 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.tagging.sentences import join_word_rows
 from sparkdl.data import DataInfo
 from sparkdl.data.conventions.tagged_words import read_words
-from sparkdl.data.io.arrow import is_list
-from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import measure_lists
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import TAGGING as NAME
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
@@ -28,6 +24,10 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Model, PerStep
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.nn.zoo.sequence import keep_steps
+from sparkdl.read.io.arrow import is_list
+from sparkdl.read.io.columns import get_decoded_column
+from sparkdl.read.io.normalize import measure_lists
+from sparkdl.read.source.opening import open_source
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
 from sparkdl.tasks.groups import is_spark
@@ -156,7 +156,7 @@ def _divide_rows(spec: DataSpec, width: int, rows: Any) -> Any:
     cut = partial(_cut_into_windows, spec, width)
     if isinstance(rows, pa.Table | pa.RecordBatch):
         return cut(rows)
-    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.read.spark.columns import quote_column
 
     rows = rows.select(*(quote_column(name).cast(kind) for name, kind in rows.dtypes))  # so that lists allow nulls
     return rows.mapInArrow(lambda batches: map(cut, batches), rows.schema)

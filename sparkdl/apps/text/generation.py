@@ -12,10 +12,10 @@ import pyarrow as pa
 from sparkdl import nn
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Shape
+from sparkdl.api.inference.row_cost import COPY
 from sparkdl.apps.text.networks import find_decoder, open_engine
 from sparkdl.apps.text.transcripts import TranscriptDecoder
 from sparkdl.data import Chat, DataInfo, Speech
-from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import set_generation_options

@@ -16,12 +16,6 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.hub_models import rename_features
 from sparkdl.data import DataInfo
 from sparkdl.data.conventions.chats import is_message
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.names import select_sources
-from sparkdl.data.source.frames import is_instance, is_spark_frame
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.data.tabular.kinds.tensors import unnest
@@ -30,6 +24,12 @@ from sparkdl.fitting.guesses.features import FIRST_TEXT, find_prompts
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.profiling import profile_columns
 from sparkdl.nn.layers.text_readers import HypothesisScorer
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.files import open_file_dataset
+from sparkdl.read.io.in_memory import to_arrow_table
+from sparkdl.read.names import select_sources
+from sparkdl.read.source.frames import is_instance, is_spark_frame
+from sparkdl.read.source.opening import open_source
 
 SAMPLE_ROWS = 100
 

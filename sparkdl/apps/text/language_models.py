@@ -26,9 +26,7 @@ from sparkdl.apps.text.networks import build_named_model, find_decoder
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import Chat, DataInfo, ShardHandle
 from sparkdl.data.conventions.chats import awaits_answer, parse_chat
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
-from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.errors import ConfigError, DataError
@@ -41,6 +39,8 @@ from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
 from sparkdl.nn.transforms.transfer import pack_parameters, refreeze
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained.chat import MARKUP
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.source import base
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train import Metric, MetricSet
 

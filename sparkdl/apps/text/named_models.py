@@ -19,7 +19,6 @@ from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import Chat, DataInfo
-from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.fitting.arguments.presets import Preset
@@ -28,6 +27,7 @@ from sparkdl.fitting.defaults.holdout import fill_validation
 from sparkdl.fitting.recipes.base import Origin, Recipe
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
+from sparkdl.read.source import base
 from sparkdl.train import FitSpec
 
 BATCH = 16

@@ -14,11 +14,11 @@ from sparkdl import nn
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data import DataInfo, Text
-from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import ABSENT
+from sparkdl.read.io.columns import get_decoded_column
+from sparkdl.read.io.normalize import trim_and_mask_missing
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
 from sparkdl.train.metrics import MatchAccuracy

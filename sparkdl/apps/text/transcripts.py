@@ -11,13 +11,13 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.apps.text.networks import find_decoder, open_engine
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.tabular.kinds.audio import iter_recordings, open_recording
 from sparkdl.data.tabular.kinds.speech import Speech
 from sparkdl.nn.generation import Engine
 from sparkdl.nn.numpy_engine import NumpyEngine
 from sparkdl.pretrained.spectrograms import FRAME_RATE
 from sparkdl.pretrained.transcription import Segment, Transcriber
+from sparkdl.read.io.normalize import decode_arrow_encodings
 from sparkdl.tasks.decoders import Decoder, OutputColumns
 from sparkdl.tasks.lifecycle import Network
 

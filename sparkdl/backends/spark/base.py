@@ -44,9 +44,9 @@ from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
 from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import Placement, ShardHandle
-from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.read.spark.hadoop_fs import get_session_filesystem
 from sparkdl.spark import waits
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.spark.jobs import EXECUTOR_ADVICE

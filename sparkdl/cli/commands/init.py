@@ -20,8 +20,8 @@ from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError
+from sparkdl.read.tables.opening import is_table_name
 from sparkdl.storage.files import LocalFiles
 
 FORMATS_WITHOUT_SPARK = (None, "csv", "json", "parquet")

@@ -48,12 +48,12 @@ from sparkdl.cli.command import (
     start_session,
 )
 from sparkdl.data import DataFiles
-from sparkdl.data.io.copies import CopyTarget, map_copied_columns
-from sparkdl.data.io.options import merge_options
-from sparkdl.data.io.unpacking import NOT_ON_SPARK
-from sparkdl.data.tables.options import SELECTORS
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.progress import ScoringJob
+from sparkdl.read.io.copies import CopyTarget, map_copied_columns
+from sparkdl.read.io.options import merge_options
+from sparkdl.read.io.unpacking import NOT_ON_SPARK
+from sparkdl.read.tables.options import SELECTORS
 from sparkdl.storage.filesystems import is_within
 from sparkdl.tasks import OutputColumns
 
@@ -275,10 +275,10 @@ def _describe_job(args: argparse.Namespace, scorer: Scorer) -> ScoringJob:
 def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: SparkSession) -> dict[str, float]:
     from sparkdl.api.inference.spark import transform
     from sparkdl.cli.predicting import read_with_training_schema, write_predictions
-    from sparkdl.data.spark.files import get_saved_reader_settings
-    from sparkdl.data.spark.image_files import CONTENT_KEY
     from sparkdl.lake.output.copies import CopiedColumns
     from sparkdl.lake.output.resuming import ResumableScoring
+    from sparkdl.read.spark.files import get_saved_reader_settings
+    from sparkdl.read.spark.image_files import CONTENT_KEY
 
     output = _choose_output(args, spark)
     in_place = _is_in_place(args, spark)
@@ -338,7 +338,7 @@ def _drop_empty_output_columns(rows: DataFrame, scorer: Scorer) -> DataFrame:
 
     Iceberg adds new columns in a separate commit, so a write that failed with a conflict can leave them behind.
     """
-    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.read.spark.columns import quote_column
 
     names = {*map(scorer.outputs.get_column_name, scorer.arrow_schema.names)}.intersection(rows.columns)
     return rows.drop(*(name for name in names if rows.where(quote_column(name).isNotNull()).isEmpty()))
@@ -381,7 +381,7 @@ def _create_scorer(
 
 def _is_in_place(args: argparse.Namespace, spark: SparkSession) -> bool:
     """Return whether the output is the input. Raise ConfigError if replacing the input would lose or hide rows."""
-    from sparkdl.data.spark.location import find_catalog_table
+    from sparkdl.read.spark.location import find_catalog_table
 
     if not (is_within(args.out, args.data) and is_within(args.data, args.out)):
         return False

@@ -35,8 +35,8 @@ from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, 
 from sparkdl.cli.spark_install import check_spark_submit, find_spark_submit, read_spark_defaults
 from sparkdl.config import load
 from sparkdl.config.load import find_relative_paths
-from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError
+from sparkdl.read.tables.opening import is_table_name
 
 SPARK_COMMANDS = (
     "train",

@@ -39,9 +39,6 @@ from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import Config, load
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
-from sparkdl.data.io.arrow import is_spark_image_type
-from sparkdl.data.io.image_files import LABEL
-from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns
@@ -53,6 +50,9 @@ from sparkdl.fitting.guesses.selection import SPLIT_KEYS, Selection
 from sparkdl.fitting.guesses.stored import restore_config
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
+from sparkdl.read.io.arrow import is_spark_image_type
+from sparkdl.read.io.image_files import LABEL
+from sparkdl.read.source.base import Source
 from sparkdl.tasks.registry import choose_task, takes_values
 from sparkdl.train.config import Effort
 from sparkdl.train.interrupt import INTERRUPTED

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 SENTENCE_NAME = re.compile(r"(?i)sent(ence)?[ _.]?(#|id|idx|index|no|num|number)?")
 NUMBER = re.compile(r"[-+]?\d[\d.,:/-]*")

@@ -12,12 +12,12 @@ import pyarrow as pa
 
 from sparkdl._base.images import Size
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.storage_fields import StorageField
 from sparkdl.data.tabular.kinds.base import Role
+from sparkdl.read.io.sentences import TagRequest
 
 
 class LabelProfile(NamedTuple):

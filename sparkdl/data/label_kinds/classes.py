@@ -7,14 +7,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import (
-    is_integral_type,
-    is_list,
-    is_ml_vector_type,
-    is_number,
-    is_text,
-)
-from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind
 from sparkdl.data.label_kinds.numbers import get_label_type, read_scalars
 from sparkdl.data.labels import LabelMap, merge_spellings
@@ -24,6 +16,8 @@ from sparkdl.data.storage_fields import (
     build_type_error,
 )
 from sparkdl.data.text_labels import find_rows_with
+from sparkdl.read.io.arrow import is_integral_type, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.read.io.columns import get_decoded_column
 
 
 class Classes(LabelKind):

@@ -11,13 +11,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.io.arrow import (
-    get_logical_type,
-    is_list,
-    is_number,
-)
-from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.image_columns import read_masks
 from sparkdl.data.label_kinds.base import LabelBatch, LabelProfile, to_fixed_binary, to_matrix
 from sparkdl.data.label_kinds.positions import Positions
 from sparkdl.data.labels import LabelMap
@@ -29,6 +22,9 @@ from sparkdl.data.storage_fields import (
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.payloads import MASK_DTYPE
 from sparkdl.data.vision.values import holds_image_files
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_number
+from sparkdl.read.io.columns import get_decoded_column
+from sparkdl.read.io.image_columns import read_masks
 
 log = logging.getLogger(__name__)
 

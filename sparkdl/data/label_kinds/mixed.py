@@ -12,15 +12,15 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind, to_fixed_binary
 from sparkdl.data.label_kinds.numbers import parse_amounts
 from sparkdl.data.labels import match_spellings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.storage_fields import StorageField, build_type_error, get_max_float
 from sparkdl.data.text_labels import find_missing_labels
+from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.read.io.columns import get_decoded_column
+from sparkdl.read.io.normalize import null_mask, to_numpy_vector
 
 
 class Mixed(LabelKind):

@@ -10,15 +10,6 @@ import pyarrow.compute as pc
 
 from sparkdl._base.inputs import LABEL_PADDING
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import (
-    get_logical_type,
-    is_list,
-    is_ml_vector_type,
-    is_number,
-    is_text,
-)
-from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column
-from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind, to_fixed_binary
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import OUTSIDE_DOMAIN
@@ -31,6 +22,9 @@ from sparkdl.data.storage_fields import (
 )
 from sparkdl.data.tabular.kinds.base import Role
 from sparkdl.data.text_labels import parse_numeric_labels
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.read.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column
+from sparkdl.read.io.normalize import null_mask, to_numpy_vector
 
 
 class Numbers(LabelKind):

@@ -16,18 +16,6 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data.conventions.tag_names import read_tag_names
 from sparkdl.data.conventions.tagged_words import are_entity_tags, read_tagged_words, read_tags
-from sparkdl.data.io.arrow import (
-    get_logical_type,
-    is_list,
-    is_number,
-    is_text,
-)
-from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import (
-    measure_lists,
-    null_mask,
-)
-from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.label_kinds.base import LabelBatch, LabelProfile
 from sparkdl.data.label_kinds.positions import Positions
 from sparkdl.data.labels import LabelMap
@@ -39,6 +27,10 @@ from sparkdl.data.storage_fields import (
 )
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_number, is_text
+from sparkdl.read.io.columns import get_decoded_column
+from sparkdl.read.io.normalize import measure_lists, null_mask
+from sparkdl.read.io.sentences import TagRequest
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import (
-    fits_int64,
-    get_logical_type,
-    is_list,
-    is_text,
-)
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind, to_fixed_binary
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.storage_fields import (
@@ -23,6 +17,7 @@ from sparkdl.data.storage_fields import (
 )
 from sparkdl.data.tabular.kinds.base import Role
 from sparkdl.data.tags import encode_multi_hot_labels, list_separators, reuse_multilabel_classes
+from sparkdl.read.io.arrow import fits_int64, get_logical_type, is_list, is_text
 
 
 class TagSets(LabelKind):

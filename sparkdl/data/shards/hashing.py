@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.normalize import to_numpy_vector
+from sparkdl.read.io.normalize import to_numpy_vector
 
 KEY_BITS = 40  # leading bits taken from the key; the rest distinguish rows with the same key
 CHUNK_WORDS = 1 << 15  # words mixed at once: stays in a core's cache

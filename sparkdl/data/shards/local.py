@@ -14,7 +14,7 @@ from itertools import chain
 import pyarrow as pa
 
 from sparkdl._base.security import get_security
-from sparkdl.data._corrections import Corrections
+from sparkdl.data.corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage

@@ -15,9 +15,6 @@ import pyarrow.compute as pc
 
 from sparkdl._base.images import Size
 from sparkdl._base.typing import Array
-from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
-from sparkdl.data.io.image_columns import read_images
-from sparkdl.data.io.normalize import null_mask
 from sparkdl.data.label_kinds.base import LabelBatch, to_fixed_binary
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import RowStorageSpec
@@ -50,6 +47,9 @@ from sparkdl.data.text.values import (
 )
 from sparkdl.data.vision.payloads import MAX_ZOOM, SMALL_VALUES, PayloadDecoder
 from sparkdl.errors import DataError
+from sparkdl.read.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
+from sparkdl.read.io.image_columns import read_images
+from sparkdl.read.io.normalize import null_mask
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
 DIGEST = StorageField((), "binary", "uint8", (8,))  # of an image's payload, which is stored as its features

@@ -26,9 +26,6 @@ from sparkdl.data.shards.regroup import read_shard_blocks, regroup_blocks
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
 from sparkdl.data.spark._disks import claim_scratch_folder
-from sparkdl.data.spark._input_plan import InputPlan
-from sparkdl.data.spark._known_plans import classify_query
-from sparkdl.data.spark.columns import TableReader
 from sparkdl.data.spark.handles import (
     HANDLES,
     CachedShardLocations,
@@ -40,10 +37,13 @@ from sparkdl.data.spark.handles import (
     shard_handles_from_arrow,
 )
 from sparkdl.data.spark.parallelism import distribute_rows, distribute_scan
-from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, try_build_pyarrow_scan
 from sparkdl.data.spark.shuffle import repartition_batches, shuffle_batches, shuffle_frames
 from sparkdl.data.spark.statistics import split_into_pieces
 from sparkdl.errors import TrainingError
+from sparkdl.read.spark.columns import TableReader
+from sparkdl.read.spark.input_plan import InputPlan
+from sparkdl.read.spark.known_plans import classify_query
+from sparkdl.read.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, try_build_pyarrow_scan
 from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_partition_index

@@ -11,10 +11,10 @@ from pyspark.sql import types as T
 
 from sparkdl._base.spark_settings import read_setting
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
-from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.parallelism import read_default_parallelism
 from sparkdl.data.text.detection import SAMPLE_ROWS
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
 
 SPLIT_WORK = ROW_GROUP_BYTES // TASK_FILE_BYTES  # in one of the splits in which Spark reads large files
 

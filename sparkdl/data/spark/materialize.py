@@ -25,7 +25,7 @@ from pyspark.sql import DataFrame
 from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl._base.stopping import shield_from_stop
-from sparkdl.data._corrections import Corrections
+from sparkdl.data.corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import (
@@ -38,15 +38,15 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.spark._disks import list_scratch_folders
 from sparkdl.data.spark._writing import InputTable, ShardJobs
-from sparkdl.data.spark.columns import to_arrow_field
-from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.handles import WRITE_ATTEMPTS, CachedShardLocations
-from sparkdl.data.spark.parquet_scan import is_direct_read_error
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.stats.receipt import MixedAttemptsError
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import TrainingError
+from sparkdl.read.spark.columns import to_arrow_field
+from sparkdl.read.spark.files import get_saved_reader_settings
+from sparkdl.read.spark.parquet_scan import is_direct_read_error
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
 from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.encryption import generate_key

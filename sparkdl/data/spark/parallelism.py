@@ -18,12 +18,12 @@ from pyspark.sql import functions as F
 
 from sparkdl._base.counting import COUNTER
 from sparkdl._base.spark_settings import read_setting
-from sparkdl.data.spark._input_plan import ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
-from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_name
-from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.read.spark.columns import TableReader, prepare_arrow_transfer, quote_name
+from sparkdl.read.spark.input_plan import ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
+from sparkdl.read.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import count_task_slots, is_connect_session
 from sparkdl.spark.session import get_default_parallelism

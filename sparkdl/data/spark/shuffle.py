@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyspark.serializers import NoOpSerializer, Serializer
 from pyspark.sql import DataFrame
 
-from sparkdl.data.spark.columns import TableReader
+from sparkdl.read.spark.columns import TableReader
 from sparkdl.spark.errors import retry_failed_rollbacks
 from sparkdl.spark.jobs import get_jvm
 from sparkdl.spark.session import fail_if_no_executors

@@ -10,8 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data._corrections import Corrections
-from sparkdl.data.io.columns import to_numeric_array
+from sparkdl.data.corrections import Corrections
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_column, hash_rows
 from sparkdl.data.stats.quantiles import RowSample
@@ -19,6 +18,7 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
 from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.tabular.stats import TableStats
+from sparkdl.read.io.columns import to_numeric_array
 
 SAMPLE_ROWS = 512
 MAX_COPIES = 20  # more equal rows suggest a table of few levels, which needs them on both sides

@@ -13,8 +13,6 @@ import pyarrow as pa
 from sparkdl._base.limits import MAX_CLASSES
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.io.columns import to_numeric_array
-from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.label_kinds.base import to_matrix
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import RowStorageSpec
@@ -41,6 +39,8 @@ from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text_labels import NOT_A_NUMBER
 from sparkdl.data.vision.masks import Swatch, have_conflicts
 from sparkdl.errors import DataError
+from sparkdl.read.io.columns import to_numeric_array
+from sparkdl.read.io.warnings import get_reader_logger
 
 log = get_reader_logger(__name__)
 

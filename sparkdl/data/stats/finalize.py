@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data._corrections import Corrections, RereadError
+from sparkdl.data.corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap, find_label_typos, merge_spellings

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from sparkdl._base.logs import inform
-from sparkdl.data._corrections import Corrections, RereadError
+from sparkdl.data.corrections import Corrections, RereadError
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from sparkdl._base.limits import MAX_CLASSES
 from sparkdl._base.typing import Array
-from sparkdl.data._corrections import Corrections
+from sparkdl.data.corrections import Corrections
 from sparkdl.data.label_formats import FormatEvidence
 from sparkdl.data.shards.hashing import hash_for_validation_split
 

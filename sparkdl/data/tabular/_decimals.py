@@ -8,7 +8,7 @@ from decimal import Context, Decimal, DecimalException
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.normalize import NUMBER
+from sparkdl.read.io.normalize import NUMBER
 
 EXACT = Context(prec=200)  # more digits than any Arrow type has
 

@@ -9,8 +9,6 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.omissions import resolve_field
-from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
-from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.audio import Audio
 from sparkdl.data.tabular.kinds.base import Kind, TableColumn
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
@@ -24,6 +22,8 @@ from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, RawString, Tensor
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.errors import ConfigError, DataError, reraise_as
+from sparkdl.read.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.read.io.quantities import is_time_span
 
 # Kind names in configuration files and saved models.
 KINDS: dict[str, type[Kind]] = {

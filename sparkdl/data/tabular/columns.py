@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import get_element_type
 from sparkdl.data.tabular.kinds.base import TableColumn
+from sparkdl.read.io.arrow import get_element_type
 
 
 def align_column_types(

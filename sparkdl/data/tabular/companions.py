@@ -17,10 +17,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import trim_and_mask_missing
-from sparkdl.data.io.quantities import split_affixes
-from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn, UnusedCompanion, read_floats
 from sparkdl.data.tabular.kinds.categories import MANY_VALUES, Category
@@ -28,6 +24,10 @@ from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.kinds.times import NO_TIME, Time
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.normalize import trim_and_mask_missing
+from sparkdl.read.io.quantities import split_affixes
+from sparkdl.read.io.values import DECIMAL_POINT
 
 AFFIX = ":affix"
 MIN_REPEATS = 5  # rows from which a value's own embedding can be learned

@@ -12,7 +12,6 @@ import pyarrow as pa
 
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import get_element_type, is_number
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_rows
@@ -32,6 +31,7 @@ from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.vocabulary import MAX_CASELESS, Vocabulary
 from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.arrow import get_element_type, is_number
 
 
 @dataclass(frozen=True, eq=False)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type
-from sparkdl.data.io.columns import read_columns_as_matrix
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.storage_fields import StorageField
+from sparkdl.read.io.arrow import get_logical_type, is_ml_vector_type
+from sparkdl.read.io.columns import read_columns_as_matrix
 
 
 def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, invalid_rows: InvalidRowCollector) -> pa.RecordBatch:

@@ -10,12 +10,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.event_join.plan import UTC_OFFSET
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists, trim_and_mask_missing
-from sparkdl.data.io.quantities import count_time_units, is_time_span
-from sparkdl.data.io.values import SERIAL
-from sparkdl.data.io.zones import attach_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.companions import add_companions
 from sparkdl.data.tabular.kinds.base import EncodedCategories, Kind, Markers
@@ -24,6 +18,12 @@ from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.tabular.kinds.times import DAY, NO_TIME, Time
 from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.data.tabular.vocabulary import hash_categories
+from sparkdl.read.event_join.plan import UTC_OFFSET
+from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings, measure_lists, trim_and_mask_missing
+from sparkdl.read.io.quantities import count_time_units, is_time_span
+from sparkdl.read.io.values import SERIAL
+from sparkdl.read.io.zones import attach_zone, to_naive_local_time
 
 CODE_BITS = 24  # of a hash, which float32 holds exactly
 MAX_EPOCH_SECONDS = 1e11  # larger numbers count milliseconds, microseconds or nanoseconds

@@ -10,9 +10,9 @@ from dataclasses import replace
 import pyarrow as pa
 
 from sparkdl._base.logs import question
-from sparkdl.data.io.arrow import get_logical_type, is_integral_type
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.categories import Category
+from sparkdl.read.io.arrow import get_logical_type, is_integral_type
 
 log = logging.getLogger(__name__)
 

@@ -11,12 +11,12 @@ import pyarrow as pa
 
 from sparkdl._base.inputs import join_histories
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_list
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.event_fields import flatten_events, match_fields
 from sparkdl.data.tabular.kinds.base import Kind, Markers
 from sparkdl.data.tabular.kinds.events import Events
+from sparkdl.read.io.arrow import is_list
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 POSITION = "__position"  # a field that follows each event through the sorting and the truncation
 

@@ -15,9 +15,6 @@ import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, record_unparsable_rows
-from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import find_origin, read_companion
@@ -25,6 +22,9 @@ from sparkdl.data.tabular.kinds.base import EncodedCategories, TableColumn
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.vocabulary import Vocabulary, hash_categories
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings, record_unparsable_rows
+from sparkdl.read.io.warnings import get_reader_logger
 
 log = get_reader_logger(__name__)
 

@@ -16,10 +16,16 @@ from itertools import combinations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io import values as formats
-from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
-from sparkdl.data.io.periods import convert_periods
-from sparkdl.data.io.quantities import (
+from sparkdl.data.tabular.column_types import infer_column_kind
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.numeric import Number
+from sparkdl.data.tabular.kinds.times import Time
+from sparkdl.errors import DataError
+from sparkdl.read.io import values as formats
+from sparkdl.read.io.normalize import decode_arrow_encodings, trim_and_mask_missing
+from sparkdl.read.io.periods import convert_periods
+from sparkdl.read.io.quantities import (
     MAX_CLOCK_HOURS,
     MIN_UNIT_SHARE,
     count_quantities,
@@ -30,12 +36,6 @@ from sparkdl.data.io.quantities import (
     remove_unit,
     split_affixes,
 )
-from sparkdl.data.tabular.column_types import infer_column_kind
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.kinds.numeric import Number
-from sparkdl.data.tabular.kinds.times import Time
-from sparkdl.errors import DataError
 
 FORMATS = (*formats.NUMBER_FORMATS, *formats.TIME_FORMATS)
 MAX_CODES = 20  # up to this many different integers are a category

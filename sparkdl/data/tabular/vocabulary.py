@@ -19,11 +19,11 @@ import pyarrow.compute as pc
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.jit import KernelError
-from sparkdl.data.io.normalize import NUMBER, normalize_string_array
-from sparkdl.data.io.quantities import fold_case
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.data.tabular._decimals import find_scale
 from sparkdl.errors import InvalidTypeError
+from sparkdl.read.io.normalize import NUMBER, normalize_string_array
+from sparkdl.read.io.quantities import fold_case
 
 MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value and the first known value
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly

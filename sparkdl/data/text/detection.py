@@ -10,11 +10,11 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.pretrained import Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
+from sparkdl.read.io.arrow import get_logical_type, is_ml_vector_type, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 
 SAMPLE_ROWS = 1000
 MIN_PRESENT = 200  # values of a column, which are sought in later rows if the sample has fewer

@@ -16,9 +16,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds.base import Kind, Markers, TableColumn
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 HASH, SIZE, TRUNCATED = range(3)  # positions in a header
 

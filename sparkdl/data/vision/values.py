@@ -15,8 +15,8 @@ from pyarrow import fs
 
 from sparkdl._base.audio import AUDIO_NAME
 from sparkdl._base.credentials import redact
-from sparkdl.data.io.arrow import is_binary_type, is_text
 from sparkdl.errors import InvalidValueError, MissingDependencyError, SparkdlError
+from sparkdl.read.io.arrow import is_binary_type, is_text
 from sparkdl.storage.filesystems import arrow_filesystem
 
 NAME_CHARS = 64

@@ -17,11 +17,11 @@ from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
 from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import open_source
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders
 

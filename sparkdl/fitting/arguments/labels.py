@@ -12,10 +12,6 @@ import pyarrow as pa
 
 from sparkdl.api.specs import expect_image_files
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
-from sparkdl.data.io.arrow import get_logical_type, is_binary_type, is_list, is_number, is_text
-from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import find_file_format, open_source
 from sparkdl.data.spec import SEGMENTATION, TAGGING, DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text.detection import SAMPLE_ROWS
@@ -34,6 +30,10 @@ from sparkdl.nn import Layer, Loss, PerPixel
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
+from sparkdl.read.io.arrow import get_logical_type, is_binary_type, is_list, is_number, is_text
+from sparkdl.read.io.options import TEXT_FORMATS
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import find_file_format, open_source
 from sparkdl.tasks.registry import (
     TASKS,
     check_loss_suits_labels,

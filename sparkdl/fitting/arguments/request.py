@@ -25,8 +25,6 @@ from sparkdl.config.choices import DEFAULT
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.config.settings import flatten_settings, get_run_options
 from sparkdl.data import DataInfo
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec, decode_like_torchvision
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.target_statistics import TargetStatistics
@@ -49,6 +47,8 @@ from sparkdl.fitting.recipes.base import Recipe
 from sparkdl.fitting.recipes.selection import choose_recipe, flatten_network, get_network_options, name_network
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import open_source
 from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.traits import get_traits, is_built_in

@@ -12,7 +12,6 @@ from sparkdl._base.limits import MAX_LIST_LENGTH
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
 from sparkdl.data import Categories, DataInfo, Words
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
@@ -20,6 +19,7 @@ from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST, holds_history
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
+from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ import pyarrow as pa
 
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
-from sparkdl.data.io.arrow import get_element_type, is_text
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.features import Kinds, select_features
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.nn.zoo.families import TABLE_NETWORKS
+from sparkdl.read.io.arrow import get_element_type, is_text
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import TASKS
 

@@ -17,9 +17,6 @@ import pyarrow.compute as pc
 from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import Category, Number, Text, Time
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.io.periods import find_period_starts, get_period
-from sparkdl.data.io.values import ANY_ENDING, SERIAL, TIME_FORMATS
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
@@ -45,6 +42,9 @@ from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.vectors import guess_vectors
+from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.read.io.periods import find_period_starts, get_period
+from sparkdl.read.io.values import ANY_ENDING, SERIAL, TIME_FORMATS
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,6 @@ import pyarrow.compute as pc
 from sparkdl._base.logs import inform
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import get_logical_type, is_integral_type, is_list, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string_array
-from sparkdl.data.io.quantities import is_time_span
-from sparkdl.data.io.values import ISO
-from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import describe_parsing
 from sparkdl.data.tabular.event_fields import UNIX_TIME, Field, find_zone, flatten_events, match_fields, place_in_zone
@@ -30,6 +25,11 @@ from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.arrow import get_logical_type, is_integral_type, is_list, is_number, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings, normalize_string_array
+from sparkdl.read.io.quantities import is_time_span
+from sparkdl.read.io.values import ISO
+from sparkdl.read.source.base import Source
 
 log = logging.getLogger(__name__)
 

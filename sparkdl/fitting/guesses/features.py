@@ -20,7 +20,6 @@ from sparkdl.data.conventions.chats import (
     SYSTEM_NAMES,
     advise_on_preference_pairs,
 )
-from sparkdl.data.io.arrow import is_binary_type, is_list, is_text
 from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.data.tabular.kinds.chat import holds_messages
@@ -30,6 +29,7 @@ from sparkdl.fitting.guesses.kinds import SHORT_LIST, choose_kind, explain_unusa
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, get_image_side
+from sparkdl.read.io.arrow import is_binary_type, is_list, is_text
 
 Kinds = dict[str, dict[str, Any]]
 

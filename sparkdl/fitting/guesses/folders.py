@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from sparkdl.data import DataFiles
-from sparkdl.data.layouts.folders import FolderContents, describe_folder
 from sparkdl.errors import DataError
+from sparkdl.read.layouts.folders import FolderContents, describe_folder
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -29,7 +29,7 @@ def open_folder(
         return None
     path = os.fspath(data)
     if spark is not None:
-        from sparkdl.data.spark.hadoop_fs import to_spark_url
+        from sparkdl.read.spark.hadoop_fs import to_spark_url
 
         path = to_spark_url(path, spark)
     try:

@@ -12,12 +12,7 @@ import pyarrow as pa
 from sparkdl._base.logs import inform
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
-from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_spark_image_type, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.queries import complete_samples
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
@@ -33,6 +28,11 @@ from sparkdl.fitting.guesses.reading import sample_and_profile
 from sparkdl.fitting.guesses.row_ids import list_row_ids
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.fitting.guesses.several_labels import needs_own_tasks
+from sparkdl.read.io.arrow import get_logical_type, is_ml_vector_type, is_spark_image_type, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings
+from sparkdl.read.names import match_batch, select_sources
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.queries import complete_samples
 from sparkdl.tasks.registry import CLASSIFICATION, REGRESSION
 
 log = logging.getLogger(__name__)

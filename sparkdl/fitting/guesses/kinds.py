@@ -8,12 +8,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.data.tabular.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.fitting.guesses.lists import TOKEN_NAME, ListProfile
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.read.io.arrow import is_list, is_text
 from sparkdl.tasks import Task
 
 DEFAULT_ENCODER = "facebook/dinov2-small"

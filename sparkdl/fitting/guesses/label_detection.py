@@ -12,9 +12,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
-from sparkdl.data.io.arrow import fits_int64, is_list, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
-from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
@@ -27,6 +24,9 @@ from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
 from sparkdl.fitting.guesses.tag_forms import decode_lists, find_annotated_text, find_word_column
 from sparkdl.fitting.guesses.targets import refuse_entity_tags
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
+from sparkdl.read.io.arrow import fits_int64, is_list, is_number, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings, measure_lists
+from sparkdl.read.io.sentences import TagRequest
 from sparkdl.tasks.registry import MULTILABEL
 
 TRANSCRIPT_NAME = re.compile(r"(?i)(.*_)?transcript(ion)?|sentence|text")  # "label_text" holds class names

@@ -10,8 +10,6 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.data.conventions.word_rows import are_words, list_sentence_names
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
-from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.label_checks import suggest_other_task
 from sparkdl.fitting.guesses.class_numbers import holds_classes
@@ -19,6 +17,8 @@ from sparkdl.fitting.guesses.label_detection import may_tag
 from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, infer_task
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_number, is_text
+from sparkdl.read.source.base import Source
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import (
     takes_classes,

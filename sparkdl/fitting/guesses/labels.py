@@ -8,7 +8,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text_labels import (
     COMBINATIONS_PER_TAG,
@@ -19,6 +18,7 @@ from sparkdl.data.text_labels import (
 )
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.look_alikes import are_class_names, check_merged_labels
+from sparkdl.read.io.arrow import is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 

@@ -21,13 +21,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.conventions.tagged_words import ENTITY_TAG, NOUN_TAGS
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.text_labels import find_label_unit, split_tags
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.kinds import SHORT_LIST
 from sparkdl.fitting.guesses.lists import MAX_SPREAD, TOKEN_NAME
 from sparkdl.fitting.guesses.probes import probe_readings
 from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.read.io.arrow import is_text
 
 Rows = Sequence[Sequence[Hashable]]
 

@@ -11,9 +11,6 @@ import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
 from sparkdl.data import Category, Number, Time
-from sparkdl.data.io.normalize import trim_and_mask_missing
-from sparkdl.data.io.quantities import count_quantities
-from sparkdl.data.io.values import ANY_ENDING, DECIMAL_COMMA, DECIMAL_POINT, MONTHS, TIME_FORMATS
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.base import Kind, TableColumn
@@ -21,6 +18,9 @@ from sparkdl.data.tabular.kinds.times import DAY, NO_TIME
 from sparkdl.data.tabular.string_columns import CODE, MAX_CODES, choose_unit
 from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.errors import DataError
+from sparkdl.read.io.normalize import trim_and_mask_missing
+from sparkdl.read.io.quantities import count_quantities
+from sparkdl.read.io.values import ANY_ENDING, DECIMAL_COMMA, DECIMAL_POINT, MONTHS, TIME_FORMATS
 
 MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*\.?"
 ORDINAL = r"\d\d?(st|nd|rd|th|\.)?"

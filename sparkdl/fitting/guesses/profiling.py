@@ -15,9 +15,6 @@ import pyarrow.compute as pc
 from sparkdl._base.typing import Shape
 from sparkdl.data import Category, DataSpec
 from sparkdl.data.conventions.chats import parse_chat
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
-from sparkdl.data.io.columns import measure_value
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.ml_attributes import get_attributes_by_type
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
@@ -40,6 +37,9 @@ from sparkdl.fitting.guesses.lists import MAX_VALUES, profile_lists
 from sparkdl.fitting.guesses.misread import look_like_dates
 from sparkdl.fitting.guesses.profile import KEY_NAME, ColumnProfile
 from sparkdl.fitting.guesses.vectors import describe_word_vectors
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.read.io.columns import measure_value
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
 LONGEST_TEXTS = 10

@@ -10,13 +10,8 @@ import pyarrow as pa
 
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.data import DataInfo, Number
-from sparkdl.data.io.arrow import get_logical_type, is_text
-from sparkdl.data.io.values import DECIMAL_COMMA
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import open_source
-from sparkdl.data.source.queries import complete_samples, examine_columns, list_vectors, read_vectors
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import infer_column_kind
 from sparkdl.data.tabular.identifiers import declare_integer_categories
@@ -31,6 +26,11 @@ from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.profiling import may_hold_codes, profile_column
 from sparkdl.fitting.guesses.vectors import DENSITY_ROWS, list_word_counts, measure_word_vectors
 from sparkdl.nn.zoo.families import get_image_side
+from sparkdl.read.io.arrow import get_logical_type, is_text
+from sparkdl.read.io.values import DECIMAL_COMMA
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import open_source
+from sparkdl.read.source.queries import complete_samples, examine_columns, list_vectors, read_vectors
 
 FEW_ROWS = 32
 SAMPLE_BYTES = 32 << 20

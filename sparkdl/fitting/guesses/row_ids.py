@@ -9,12 +9,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings
+from sparkdl.read.source.base import Source
 
 MIN_NAMED_ROWS, MIN_ROWS = 20, 100  # in fewer rows, the values may differ by chance
 COUNTED_VALUES = 1000

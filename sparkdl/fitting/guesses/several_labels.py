@@ -11,11 +11,8 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.typing import Label
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.label_kinds.mixed import list_missing_classes, merge_classes
 from sparkdl.data.labels import merge_spellings
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import is_categorical
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.label_checks import check_class_labels
 from sparkdl.data.text.detection import SAMPLE_ROWS
@@ -29,6 +26,9 @@ from sparkdl.fitting.guesses.profiling import profile_columns
 from sparkdl.fitting.guesses.reading import infer_label_unit
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
+from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import is_categorical
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION, TASKS, is_fallback_loss, rules_out_classes
 
 MAX_CLASSES = 1_000

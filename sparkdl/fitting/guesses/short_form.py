@@ -19,9 +19,6 @@ from sparkdl.api.specs import list_names, merge_keywords, resolve_spec
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.schema import advise_on_header
-from sparkdl.data.source.array_pairs import CLASS_INDEX, FEATURES, is_one_hot
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
 from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
@@ -42,6 +39,9 @@ from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
+from sparkdl.read.source.array_pairs import CLASS_INDEX, FEATURES, is_one_hot
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (
     NETWORK_TASKS,

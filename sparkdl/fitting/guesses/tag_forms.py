@@ -16,12 +16,12 @@ from sparkdl.data.conventions.tagged_words import (
 )
 from sparkdl.data.conventions.word_rows import are_words, find_sentence_column
 from sparkdl.data.conventions.written import parse_written
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import repeat_items
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_text
 
 MAX_WORD_TAGS = 50
 

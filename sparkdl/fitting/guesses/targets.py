@@ -9,8 +9,6 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.data.conventions.tagged_words import are_entity_tags
-from sparkdl.data.io.arrow import is_list, is_text
-from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text_labels import (
     choose_separator,
@@ -21,6 +19,8 @@ from sparkdl.data.text_labels import (
 )
 from sparkdl.errors import DataError
 from sparkdl.nn import Loss
+from sparkdl.read.io.arrow import is_list, is_text
+from sparkdl.read.io.normalize import normalize_string
 from sparkdl.tasks.registry import (
     applies_activation,
 )

@@ -13,7 +13,6 @@ from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.defaults import components
@@ -24,6 +23,7 @@ from sparkdl.fitting.guesses.allowed import ANY_NETWORK, Guesses
 from sparkdl.fitting.run.finishing import Finisher
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
+from sparkdl.read.source.base import Source
 from sparkdl.tasks.registry import TASKS, attach_task, choose_task
 from sparkdl.train import FitSpec, Metric
 from sparkdl.train.callbacks.base import Callback

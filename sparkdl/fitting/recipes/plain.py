@@ -11,7 +11,6 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo
-from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec, set_default_category_count
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
@@ -29,6 +28,7 @@ from sparkdl.fitting.run.shrinkage import shrink_and_assess
 from sparkdl.fitting.shards import arrays
 from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import CLICK_NETWORKS, PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
+from sparkdl.read.source.base import Source
 from sparkdl.tasks.registry import get_task
 from sparkdl.train.config import Training
 from sparkdl.train.interrupt import INTERRUPTED

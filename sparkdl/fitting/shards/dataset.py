@@ -21,6 +21,7 @@ from sparkdl._base.logs import inform
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.api.inference.placement import place_job
+from sparkdl.api.inference.row_cost import estimate_row_cost
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.sources import broadcast, create_backend, select_splits
 from sparkdl.api.specs import expect_image_files
@@ -30,13 +31,8 @@ from sparkdl.backends.gpus import find_gpus
 from sparkdl.comm import TransportOptions
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import Placement
-from sparkdl.data.io.arrow import get_logical_type
-from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.row_cost import estimate_row_cost
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import reopen
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.time_split import (
     SAMPLED_TIMES,
@@ -70,6 +66,10 @@ from sparkdl.fitting.recipes.selection import flatten_network
 from sparkdl.fitting.shards.later_rows import mark_later_rows
 from sparkdl.fitting.shards.target_statistics import add_target_statistics
 from sparkdl.nn import Loss
+from sparkdl.read.io.arrow import get_logical_type
+from sparkdl.read.io.warnings import warn_once
+from sparkdl.read.source.base import Source
+from sparkdl.read.source.opening import reopen
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task

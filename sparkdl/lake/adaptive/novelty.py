@@ -8,12 +8,12 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.data.tags import list_separators
 from sparkdl.data.text_labels import split_tags
 from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
+from sparkdl.read.io.normalize import normalize_string
 
 SIZE_REASONS = (": wrong length in ", ": wrong size in ")
 # Fewer rows of unknown classes are the tail of rare classes, which an ordinary update adds.

@@ -19,11 +19,11 @@ from pyspark.sql import functions as F
 
 from sparkdl._base.typing import Array
 from sparkdl.config import Config
-from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.lake.erasure.quotes import MAX_DATE_DIGITS, parse_masks
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources.base import LakeSource, guard_reads
+from sparkdl.read.spark.columns import match_columns, quote_column
 from sparkdl.tasks.groups import collect
 
 PLAIN_TYPES = ("string", "boolean", "tinyint", "smallint", "int", "bigint", "float", "double")

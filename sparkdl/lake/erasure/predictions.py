@@ -24,10 +24,6 @@ from pyspark.sql import SparkSession
 from sparkdl._base.credentials import redact, redact_text
 from sparkdl._base.typing import Array
 from sparkdl.config import Config
-from sparkdl.data.event_join.plan import EventJoin
-from sparkdl.data.io.hive_partitions import parse_partitions
-from sparkdl.data.spark.location import find_catalog_table, locate
-from sparkdl.data.spark.tables import describe_table
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.erasure.matching import RowMatcher
 from sparkdl.lake.monitoring.rows import is_request_log
@@ -37,6 +33,10 @@ from sparkdl.lake.registry.outputs import list_outputs
 from sparkdl.lake.registry.store import PATIENCE_S, Registry
 from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.listing import STREAM_LOG
+from sparkdl.read.event_join.plan import EventJoin
+from sparkdl.read.io.hive_partitions import parse_partitions
+from sparkdl.read.spark.location import find_catalog_table, locate
+from sparkdl.read.spark.tables import describe_table
 from sparkdl.storage.location import PART_FILE, Location, find_nested_table
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.markers import STAGING

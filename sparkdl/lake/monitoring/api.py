@@ -12,7 +12,6 @@ from sparkdl._base.credentials import mask_keys_in_errors, redact
 from sparkdl.api.model import load as load_model
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import LakeConfig, MonitorConfig
-from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.fitting.arguments.base_models import use_stored_base
 from sparkdl.lake.api import parse_partition_argument
@@ -26,6 +25,7 @@ from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources.base import LakeSource, guard_reads
 from sparkdl.lake.sources.factory import open_source
+from sparkdl.read.spark.location import locate
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs

@@ -13,9 +13,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.normalize import null_mask, parse_floats, trim_and_mask_missing
 from sparkdl.lake.monitoring.reading import ColumnReader
 from sparkdl.lake.validation.distribution import TOP_CATEGORIES, CategoryCounts, ColumnHistogram, NumericHistogram
+from sparkdl.read.io.normalize import null_mask, parse_floats, trim_and_mask_missing
 
 # The positions of a column's sums. The counts of its buckets come first.
 RARE = TOP_CATEGORIES

@@ -28,8 +28,6 @@ from pyspark.sql.types import NumericType
 from sparkdl._base.typing import Array
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.monitoring.inputs import ColumnMeasurement, ColumnReference, EncodedColumn
 from sparkdl.lake.monitoring.reference import VersionReference
 from sparkdl.lake.partitions.rows import PARTITION
@@ -37,6 +35,8 @@ from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked_values, select_contents
 from sparkdl.lake.validation.summaries import summarize_column
 from sparkdl.nn.losses.multitask import list_heads
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.spark.columns import quote_column
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks.groups import collect, map_groups
 from sparkdl.tasks.label_reader import Targets

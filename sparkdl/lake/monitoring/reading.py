@@ -8,8 +8,6 @@ from dataclasses import dataclass
 import pyarrow as pa
 
 from sparkdl.data import Category, DataInfo, Number, Time
-from sparkdl.data.io.arrow import is_number
-from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -18,6 +16,8 @@ from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.times import NO_TIME
 from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram
+from sparkdl.read.io.arrow import is_number
+from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT
 
 ANY_NUMBER = pa.decimal128(38, 9)
 LARGE_FLOAT = re.compile(r"-?\d\.\d+E\d+")  # how Spark prints floats from 10 million on

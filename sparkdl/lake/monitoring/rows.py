@@ -23,7 +23,6 @@ from pyspark.sql.types import (
 )
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.errors import DataError
 from sparkdl.lake.monitoring.measuring import AMBIGUOUS, LABEL, VALUES
 from sparkdl.lake.output.tables import convert_vector
@@ -31,6 +30,7 @@ from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, add_partition_values
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.files import FileSource
+from sparkdl.read.spark.columns import match_columns, quote_column
 
 SCORED = "__scored"  # the partition of the predictions that a label is for
 DISTANCE = "__distance"

@@ -18,7 +18,6 @@ from pyspark.sql import functions as F
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
-from sparkdl.data.io.values import MISSING_MARKERS
 from sparkdl.errors import DataError
 from sparkdl.lake.monitoring.alerts import HISTORY, LABEL_KINDS, VersionFacts, assess
 from sparkdl.lake.monitoring.measuring import Measurement, measure_rows
@@ -49,6 +48,7 @@ from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.nn import MAE
+from sparkdl.read.io.values import MISSING_MARKERS
 from sparkdl.tasks.groups import collect
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.lifecycle import Outcome

@@ -12,9 +12,9 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType, TimestampType
 
 from sparkdl._base.spark_settings import override_setting, read_setting
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.pins import Pins
+from sparkdl.read.spark.columns import quote_column
 
 WIDENINGS = (("tinyint", "smallint", "int", "bigint"), ("float", "double"))
 CHANGED_ROWS = "the rows to replace have changed"

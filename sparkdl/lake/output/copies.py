@@ -12,19 +12,19 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data.io.copies import ORIGINAL, CopyTarget, map_copied_columns
-from sparkdl.data.io.hive_partitions import parse_partitions
-from sparkdl.data.io.options import detect_format
-from sparkdl.data.io.values import MISSING_MARKERS
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.location import escape_glob, locate, to_url
-from sparkdl.data.spark.schema_merge import group_by_schema
-from sparkdl.data.tables.opening import COLUMNAR_FORMATS
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.connector import match_partitions
 from sparkdl.lake.output.folders import WRITE_JOB_ID
 from sparkdl.lake.output.tables import TableOutput
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
+from sparkdl.read.io.copies import ORIGINAL, CopyTarget, map_copied_columns
+from sparkdl.read.io.hive_partitions import parse_partitions
+from sparkdl.read.io.options import detect_format
+from sparkdl.read.io.values import MISSING_MARKERS
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.location import escape_glob, locate, to_url
+from sparkdl.read.spark.schema_merge import group_by_schema
+from sparkdl.read.tables.opening import COLUMNAR_FORMATS
 from sparkdl.storage.location import PART_FILE, Location
 
 # Type -> the types that hold all its values. A text file gives the narrowest type that fits one day's rows.

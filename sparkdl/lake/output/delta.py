@@ -24,13 +24,13 @@ from pyspark.sql import DataFrame, Row
 from pyspark.sql import types as T
 
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.tables.delta import PARTITIONS_PER_SCAN, READER_FEATURES, find_unreadable_features, import_deltalake
-from sparkdl.data.tables.options import to_text_options
-from sparkdl.data.tables.scans import reraise_as_data_error
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.delta_schema import Field, add_constraint_violation_column, merge_schema_fields
 from sparkdl.lake.output.pins import Pins
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.tables.delta import PARTITIONS_PER_SCAN, READER_FEATURES, find_unreadable_features, import_deltalake
+from sparkdl.read.tables.options import to_text_options
+from sparkdl.read.tables.scans import reraise_as_data_error
 from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.pinning import build_conflict, require_unchanged

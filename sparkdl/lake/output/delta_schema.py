@@ -11,8 +11,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructField
 
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.spark.columns import quote_column
 
 Field = dict[str, Any]  # a column in Delta's JSON schema, which is also Spark's
 

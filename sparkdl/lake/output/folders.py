@@ -14,10 +14,10 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from sparkdl.data.io.options import NEVER_DATA, detect_format, is_data_file
-from sparkdl.data.io.unpacking import NOT_ON_SPARK
-from sparkdl.data.tables.opening import COLUMNAR_FORMATS
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.options import NEVER_DATA, detect_format, is_data_file
+from sparkdl.read.io.unpacking import NOT_ON_SPARK
+from sparkdl.read.tables.opening import COLUMNAR_FORMATS
 from sparkdl.storage.location import PART_FILE, Location
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _has_marker(
 
 def _read_head_on_spark(spark: SparkSession, path: str, file_format: str | None) -> list[str] | None:
     """Return the column names of a columnar file, the first lines of a text file, or None if it is unreadable."""
-    from sparkdl.data.spark.location import escape_glob, to_url
+    from sparkdl.read.spark.location import escape_glob, to_url
     from sparkdl.spark.errors import SPARK_ERRORS
 
     url = escape_glob(to_url(spark, path))

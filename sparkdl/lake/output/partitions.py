@@ -10,10 +10,10 @@ from pyspark.sql import DataFrameWriter, SparkSession
 
 from sparkdl._base.credentials import redact_text
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
-from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.pins import Pins
+from sparkdl.read.spark.hadoop_fs import anchor_local_path, to_spark_url
+from sparkdl.read.spark.location import locate
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.filesystems import OBJECT_SCHEMES

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any
 
-from sparkdl.data.io.options import detect_format, is_data_file
+from sparkdl.read.io.options import detect_format, is_data_file
 from sparkdl.storage.files import FileInfo, PathExistsError
 from sparkdl.storage.location import Location
 from sparkdl.storage.lock import LockHeldError

@@ -27,21 +27,21 @@ from pyspark.sql import types as T
 
 from sparkdl._base.counting import RowCounter, show_count
 from sparkdl._base.logs import inform
+from sparkdl.api.inference.row_cost import COPY, RowCost
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inference.scoring_tasks import TASK_S, weigh_rows
 from sparkdl.api.inference.spark import VECTOR
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
-from sparkdl.data.names import select_sources
-from sparkdl.data.row_cost import COPY, RowCost
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.location import escape_glob, locate, to_url
 from sparkdl.data.spark.parallelism import TASK_OPERATIONS, count_slots
-from sparkdl.data.spark.scoring_tasks import TASK_S, weigh_rows
-from sparkdl.data.spark.tables import describe_table
-from sparkdl.data.tables.opening import open_storage_from_options
 from sparkdl.errors import ConflictError, SparkdlError
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
 from sparkdl.lake.output.tables import TableOutput
+from sparkdl.read.io.image_files import list_image_columns, stamp_image_file
+from sparkdl.read.names import select_sources
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.location import escape_glob, locate, to_url
+from sparkdl.read.spark.tables import describe_table
+from sparkdl.read.tables.opening import open_storage_from_options
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation, summarize_error
 from sparkdl.storage.files import list_folder
 from sparkdl.storage.pinning import pin_files

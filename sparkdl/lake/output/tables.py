@@ -19,18 +19,18 @@ from pyspark.sql.types import StructType
 from sparkdl._base.credentials import redact
 from sparkdl.api.filesystem import get_active_session
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data.spark import tables as spark_tables
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.location import find_catalog_table, is_in_catalog_namespace, locate, to_url
-from sparkdl.data.tables import options as table_options
-from sparkdl.data.tables.iceberg_metadata import is_hadoop_table
-from sparkdl.data.tables.session_settings import resolve_for_deltalake
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.connector import CONFLICT, pin_table, require_pinned_rows, write_delta_path, write_named_table
 from sparkdl.lake.output.delta import DeltaWriter, find_unwritable_features, is_removable
 from sparkdl.lake.output.partitions import REFUSED_OVERWRITE
 from sparkdl.lake.output.pins import Pins
+from sparkdl.read.spark import tables as spark_tables
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.files import read_files
+from sparkdl.read.spark.location import find_catalog_table, is_in_catalog_namespace, locate, to_url
+from sparkdl.read.tables import options as table_options
+from sparkdl.read.tables.iceberg_metadata import is_hadoop_table
+from sparkdl.read.tables.session_settings import resolve_for_deltalake
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.storage.location import Location
 from sparkdl.storage.pinning import build_conflict

@@ -17,11 +17,11 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark.columns import match_columns, quote_column
-from sparkdl.data.spark.location import escape_glob
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.rows import PARTITION, add_partition_values
 from sparkdl.lake.sources.expressions import content_hash
+from sparkdl.read.spark.columns import match_columns, quote_column
+from sparkdl.read.spark.location import escape_glob
 from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, summarize_error
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,6 @@ from sparkdl._base.logs import inform
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import ConfigError, ConflictError, DataError
@@ -52,6 +51,7 @@ from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.validation.checks import DataQualityReport, _check_holdout, run_data_quality_checks
 from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, classify_columns, profile_rows
 from sparkdl.lake.validation.summaries import Content
+from sparkdl.read.spark.columns import match_columns, quote_column
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import use_driver_python
 

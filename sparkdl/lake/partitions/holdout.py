@@ -8,12 +8,12 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.data.spec import DataSpec
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, RESOLUTION, add_partition_values
 from sparkdl.lake.partitions.splits import Split, group_splits
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
+from sparkdl.read.spark.columns import match_columns, quote_column
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 
 DRAW = "__draw"  # column with a uniform number in [0, 1), plus 1 for a row that is never held out

@@ -20,12 +20,12 @@ from pyspark.sql import DataFrame
 from sparkdl._base.credentials import redact
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import labeled_batch_to_arrays
-from sparkdl.data.spark.columns import prepare_arrow_transfer
 from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
-from sparkdl.data.tables.scans import LakeFile
 from sparkdl.errors import DataError, SparkdlError
+from sparkdl.read.spark.columns import prepare_arrow_transfer
+from sparkdl.read.tables.scans import LakeFile
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.session import get_default_parallelism
 

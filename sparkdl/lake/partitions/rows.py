@@ -13,8 +13,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.sources.expressions import cast_partition_column, row_hash, separate_copies
+from sparkdl.read.spark.columns import quote_column
 from sparkdl.tasks.groups import Frame, collect
 
 PARTITION = "__partition"  # column with each row's partition value, as the manifest spells it

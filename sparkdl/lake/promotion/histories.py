@@ -12,8 +12,8 @@ from pyspark.sql import functions as F
 from sparkdl._base.typing import Array
 from sparkdl.api.inspection.paired_sums import BUCKETS, GroupedMetricSums
 from sparkdl.api.model import TrainedModel
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import DataError
+from sparkdl.read.spark.columns import quote_column
 from sparkdl.tasks.groups import Frame, collect, is_spark
 from sparkdl.tasks.history import HistoryTask
 

@@ -13,12 +13,12 @@ from pyspark.sql import functions as F
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.manifest import Manifest, parse_row_count
 from sparkdl.lake.partitions.rows import collect_together, sample_partitions, split_by_partition
 from sparkdl.lake.partitions.window import RECENT_PARTITIONS
 from sparkdl.lake.run.selection import RetrainingDataSource, Selection
 from sparkdl.lake.validation.surprises import MIN_PARTITIONS, SurpriseFinder
+from sparkdl.read.spark.columns import quote_column
 
 # A finding is confirmed on this many partitions, which show weekly and monthly patterns.
 COMPARED_PARTITIONS = 62

@@ -12,9 +12,9 @@ from typing import Protocol
 from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.tables.scans import LakeFile, sum_file_row_counts
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
+from sparkdl.read.tables.scans import LakeFile, sum_file_row_counts
 from sparkdl.storage.pinning import blame_other_writers, build_conflict
 
 

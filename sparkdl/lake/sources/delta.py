@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.tables.delta import DeltaReader
-from sparkdl.data.tables.scans import LakeFile, Scan, TableSource
 from sparkdl.lake.sources.snapshots import format_partition_value
+from sparkdl.read.tables.delta import DeltaReader
+from sparkdl.read.tables.scans import LakeFile, Scan, TableSource
 
 
 class DeltaSnapshot:

@@ -8,11 +8,11 @@ from functools import cached_property
 from pyspark.sql import DataFrame, SparkSession
 
 from sparkdl.config.retraining import EventsConfig
-from sparkdl.data.spark.event_join import join_on_spark
-from sparkdl.data.spark.tables import read_catalog_table
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeSource, verify_reads
+from sparkdl.read.spark.event_join import join_on_spark
+from sparkdl.read.spark.tables import read_catalog_table
 
 
 class EventTable:

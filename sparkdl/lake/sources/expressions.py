@@ -9,8 +9,8 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.config.retraining import PartitionType
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.values import normalize_partition_value
+from sparkdl.read.spark.columns import quote_column
 
 SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "string": "string"}
 

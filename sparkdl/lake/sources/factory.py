@@ -10,12 +10,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.config.retraining import EventsConfig, LakeConfig
 from sparkdl.data import DataInfo
-from sparkdl.data.io.copies import CopyTarget
-from sparkdl.data.spark.location import locate
-from sparkdl.data.spark.tables import add_session_settings
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tables.options import check_unknown_options
-from sparkdl.data.tables.scans import TableSource
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.delta import DeltaSnapshot
 from sparkdl.lake.sources.events import EventTable
@@ -23,6 +18,11 @@ from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.sources.iceberg import IcebergSnapshot
 from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.sources.snapshots import Snapshot, SnapshotSource
+from sparkdl.read.io.copies import CopyTarget
+from sparkdl.read.spark.location import locate
+from sparkdl.read.spark.tables import add_session_settings
+from sparkdl.read.tables.options import check_unknown_options
+from sparkdl.read.tables.scans import TableSource
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import is_remote
 

@@ -15,24 +15,24 @@ from pyspark.sql.types import StructField, StructType
 from sparkdl._base.versions import from_arrow_type
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo
-from sparkdl.data.io.copies import CopyTarget
-from sparkdl.data.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
-from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partition_values
-from sparkdl.data.io.options import FORMAT_NAMES
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.file_options import check_file_options
-from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
-from sparkdl.data.spark.location import escape_glob
-from sparkdl.data.spark.schema_merge import read_merged
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tables.scans import LakeFile
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import build_listing, group_by_partition, name_null_rows, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.lake.sources.listing import BINARY_FORMATS, list_files, verify_files
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
+from sparkdl.read.io.copies import CopyTarget
+from sparkdl.read.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
+from sparkdl.read.io.hive_partitions import infer_partition_types, parse_partition_values
+from sparkdl.read.io.options import FORMAT_NAMES
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.file_options import check_file_options
+from sparkdl.read.spark.files import read_files
+from sparkdl.read.spark.hadoop_fs import anchor_local_path, to_spark_url
+from sparkdl.read.spark.location import escape_glob
+from sparkdl.read.spark.schema_merge import read_merged
+from sparkdl.read.tables.scans import LakeFile
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.hadoop_files import HadoopFiles

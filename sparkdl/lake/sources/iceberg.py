@@ -9,9 +9,9 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.tables.iceberg import IcebergReader
-from sparkdl.data.tables.scans import LakeFile, Scan, TableSource
 from sparkdl.lake.sources.snapshots import format_partition_value
+from sparkdl.read.tables.iceberg import IcebergReader
+from sparkdl.read.tables.scans import LakeFile, Scan, TableSource
 
 EPOCH = datetime(1970, 1, 1)
 TIME_TRANSFORMS = ("hour", "day", "month", "year")

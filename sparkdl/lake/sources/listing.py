@@ -12,10 +12,10 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl._base.logs import inform
-from sparkdl.data.io.options import NEVER_DATA, is_backup_file
-from sparkdl.data.spark.location import escape_glob, locate
-from sparkdl.data.tables.scans import LIBRARIES, LakeFile
 from sparkdl.errors import DataError
+from sparkdl.read.io.options import NEVER_DATA, is_backup_file
+from sparkdl.read.spark.location import escape_glob, locate
+from sparkdl.read.tables.scans import LIBRARIES, LakeFile
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import LocalFiles, to_local_path

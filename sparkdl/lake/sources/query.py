@@ -18,9 +18,7 @@ from sparkdl._base.spark_settings import read_setting
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.snapshots import cache_rows
-from sparkdl.data.spark.tables import convert_catalog_error, read_catalog_table
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources import expressions
@@ -29,6 +27,8 @@ from sparkdl.lake.sources.events import EventTable
 from sparkdl.lake.sources.listing import MISSING_FILE
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.tables import convert_catalog_error, read_catalog_table
 from sparkdl.storage.pinning import build_conflict
 
 FIRST = {"date": "0001-01-01", "timestamp": "0001-01-01 00:00:00", "int": str(1 - 2**63), "string": ""}

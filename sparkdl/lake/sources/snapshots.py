@@ -13,13 +13,13 @@ from pyspark.sql.types import StructType, TimestampNTZType, TimestampType
 
 from sparkdl._base.credentials import redact
 from sparkdl.config.retraining import LakeConfig, PartitionType
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.tables import scan_files, to_spark_schema
-from sparkdl.data.tables.scans import LakeFile, Scannable, reraise_as_data_error, sum_file_row_counts
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import build_listing, group_by_partition, name_null_rows, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.tables import scan_files, to_spark_schema
+from sparkdl.read.tables.scans import LakeFile, Scannable, reraise_as_data_error, sum_file_row_counts
 from sparkdl.storage.pinning import require_unchanged
 
 

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
 from sparkdl.lake.formatting import format_number
+from sparkdl.read.io.arrow import is_text
 
 MIN_ROWS = 10
 FEW_ROWS = 3  # these show only a gross error

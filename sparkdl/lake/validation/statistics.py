@@ -16,11 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl.data import Audio, Image, Number, Text
-from sparkdl.data.source.opening import open_source
-from sparkdl.data.source.queries import detect_sparse_vectors
-from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.handles import exclude_modules_from_gc
-from sparkdl.data.spark.sampling import sample_strings
 from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.quantiles import RowSample
@@ -36,6 +32,10 @@ from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
 from sparkdl.lake.validation.summaries import Content, name_categorical_summaries, name_summaries, summarize_column
+from sparkdl.read.source.opening import open_source
+from sparkdl.read.source.queries import detect_sparse_vectors
+from sparkdl.read.spark.columns import quote_column
+from sparkdl.read.spark.sampling import sample_strings
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.upgrade import check_format_version

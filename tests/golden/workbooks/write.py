@@ -7,8 +7,8 @@ import xlsxwriter
 import xlwt
 from pyxlsbwriter import XlsbWriter
 
-from tests.unit.data.io.test_packed_files import FRAME, ROWS
-from tests.unit.data.io.test_workbooks import SHOPS
+from tests.unit.read.io.test_packed_files import FRAME, ROWS
+from tests.unit.read.io.test_workbooks import SHOPS
 
 folder = Path(__file__).parent
 cells = [list(FRAME), *(list((row | {"at": row["at"].to_pydatetime()}).values()) for row in ROWS)]

@@ -5,8 +5,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.data.source.frames import convert_frame
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.source.frames import convert_frame
 from tests.support.frames import USES, compute_expected, use_classifier
 
 pytestmark = [pytest.mark.versions, pytest.mark.usefixtures("one_core")]

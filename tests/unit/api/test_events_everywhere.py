@@ -11,13 +11,13 @@ import pytest
 
 from sparkdl.cli.commands.serve import _list_log_columns
 from sparkdl.data import Events
-from sparkdl.data.event_join.plan import EventJoin
 from sparkdl.lake import Registry
 from sparkdl.lake.erasure.matching import _iter_texts
 from sparkdl.lake.erasure.predictions import _lacks_owners
 from sparkdl.lake.erasure.quotes import is_meant
 from sparkdl.lake.erasure.remains import find_versions_with_categories
 from sparkdl.lake.validation.summaries import summarize_column
+from sparkdl.read.event_join.plan import EventJoin
 from tests.support.event_rows import NOW, make_order, make_rows, train_model
 
 

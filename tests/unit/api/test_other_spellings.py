@@ -11,11 +11,11 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.data.io.quantities import find_unit, remove_unit
-from sparkdl.data.io.scored_inputs import select_similar
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import DataError
+from sparkdl.read.io.quantities import find_unit, remove_unit
+from sparkdl.read.io.scored_inputs import select_similar
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.commands import run_command
 

@@ -7,8 +7,8 @@ import pytest
 
 import sparkdl
 from sparkdl.__main__ import main
-from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
+from sparkdl.read.source.opening import open_source
 from sparkdl.tuning import distill
 
 ROWS = {"x": [-2.0, -1.0, 1.0, 2.0] * 5, "y": ["low", "low", "high", "high"] * 5}

@@ -13,9 +13,9 @@ from sparkdl.cli._local_predictions import write_local_predictions
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli._text_output import format_csv
 from sparkdl.data import DataFiles
-from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.pins import Pins
+from sparkdl.read.io.files import open_file_dataset
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.releases import GOLDEN, make_rows
 

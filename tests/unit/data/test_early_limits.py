@@ -15,11 +15,11 @@ from sparkdl import DataSpec
 from sparkdl._base import limits
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.data import Category
-from sparkdl.data.io import decoding
-from sparkdl.data.io.text_table import CsvJsonReader, FileSplit
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.tabular import vocabulary
 from sparkdl.errors import DataError
+from sparkdl.read.io import decoding
+from sparkdl.read.io.text_table import CsvJsonReader, FileSplit
 
 LIMIT = 1000
 ROWS = {

@@ -13,8 +13,8 @@ from pyarrow import feather
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.data import read_path
-from sparkdl.data.names import match_batch, match_row, resolve_names
 from sparkdl.errors import DataError
+from sparkdl.read.names import match_batch, match_row, resolve_names
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
 from sparkdl.tuning import search

@@ -11,8 +11,8 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.data import DataFiles
-from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.files import open_file_dataset
 from tests.support.guesses.choices import StartedError, stop
 from tests.support.pretrained import GOLDEN, WORDS
 

@@ -16,8 +16,8 @@ from sparkdl.__main__ import main
 from sparkdl.data import DataFiles
 from sparkdl.data.conventions.tagged_words import read_tagged_words
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
-from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.files import open_file_dataset
 from tests.support.pretrained import GOLDEN
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -12,13 +12,13 @@ from sparkdl.apps.tagging.task import DEFAULT_TAGGER
 from sparkdl.cli.autoconfig import select_columns
 from sparkdl.config import from_dict
 from sparkdl.config.sections import DataConfig
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses import choice
 from sparkdl.fitting.guesses.features import SKIPPING_RULES
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
+from sparkdl.read.io.files import open_file_dataset
+from sparkdl.read.source.opening import open_source
 from tests.support.layouts import write_files, write_table
 
 COUNT = 60

@@ -179,7 +179,7 @@ def plan(monkeypatch):
         return stopped.value.args[0]
 
     monkeypatch.setattr(fitting, "train", stop)
-    monkeypatch.setattr("sparkdl.data.source.local.available_cpus", lambda: 16)
+    monkeypatch.setattr("sparkdl.read.source.local.available_cpus", lambda: 16)
     return create_plan
 
 

@@ -14,11 +14,11 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import Category, DataSpec, Text, Time
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.read.source.opening import open_source
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

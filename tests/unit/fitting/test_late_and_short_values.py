@@ -9,12 +9,12 @@ import sparkdl
 from sparkdl import tuning
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import Category, DataSpec, Events, Number, Text, Time
-from sparkdl.data.source.opening import open_source
-from sparkdl.data.source.queries import complete_samples
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.reading import guess_columns
 from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.read.source.opening import open_source
+from sparkdl.read.source.queries import complete_samples
 
 RNG = np.random.default_rng(0)
 WORDS = ["".join(RNG.choice(list("abcdefghij"), 7)) for _ in range(300)]

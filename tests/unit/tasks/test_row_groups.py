@@ -10,9 +10,9 @@ import pytest
 from pyspark import TaskContext
 
 from sparkdl._base.versions import create_dataframe
-from sparkdl.data.spark._input_plan import explain
 from sparkdl.data.spark.snapshots import hold_snapshot
 from sparkdl.errors import DataError
+from sparkdl.read.spark.input_plan import explain
 from sparkdl.tasks import groups
 from sparkdl.tasks.groups import collect, concat_marked, count_values, map_groups
 

@@ -13,8 +13,6 @@ import pyarrow as pa
 
 from sparkdl._base.audio import AUDIO_SIGNATURE, FORMATS, Recording, measure_seconds, read_array
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import NOT_AUDIO, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import Markers
@@ -27,6 +25,8 @@ from sparkdl.data.vision.values import (
     open_named_file,
     unwrap_file,
 )
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.normalize import trim_and_mask_missing
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.spectrograms import AudioProcessor

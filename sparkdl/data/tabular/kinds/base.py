@@ -18,11 +18,11 @@ from sparkdl._base import limits
 from sparkdl._base.fields import check_fields
 from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.io.arrow import is_list, is_number, is_text
-from sparkdl.data.io.normalize import parse_floats_recording_invalid, standardize_strings, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import is_list, is_number, is_text
+from sparkdl.read.io.normalize import parse_floats_recording_invalid, standardize_strings, trim_and_mask_missing
 
 FIELD_LIMITS = {
     "hash": limits.MAX_HASH_BUCKETS,

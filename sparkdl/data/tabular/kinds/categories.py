@@ -14,14 +14,6 @@ from sparkdl._base.inputs import Input
 from sparkdl._base.limits import MAX_CATEGORY_BYTES
 from sparkdl._base.omissions import PlainDefault, apply_default
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import fits_int64, get_element_type, is_number, is_text
-from sparkdl.data.io.normalize import (
-    normalize_string_array,
-    nullify_oversized_strings,
-    parse_integers,
-    record_unparsable_rows,
-    trim_and_mask_missing,
-)
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular._decimals import respell_numbers
 from sparkdl.data.tabular.kinds import base
@@ -29,6 +21,14 @@ from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, 
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.data.text.words import split_sentences
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import fits_int64, get_element_type, is_number, is_text
+from sparkdl.read.io.normalize import (
+    normalize_string_array,
+    nullify_oversized_strings,
+    parse_integers,
+    record_unparsable_rows,
+    trim_and_mask_missing,
+)
 
 MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
 MAX_WORD_LENGTH = 100  # characters that identify a word, so that a pasted blob does not make its row invalid

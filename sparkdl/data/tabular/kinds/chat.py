@@ -12,8 +12,6 @@ import pyarrow as pa
 from sparkdl._base.fields import NATURAL, check_choice
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
-from sparkdl.data.io.arrow import is_list, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.shards.hashing import hash_column
 from sparkdl.data.stats.invalid_rows import NOT_A_CHAT, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
@@ -22,6 +20,8 @@ from sparkdl.data.tabular.kinds.generating import GENERATION_OPTIONS, Generating
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import DataError
+from sparkdl.read.io.arrow import is_list, is_number, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.chat import ChatFormat

@@ -23,10 +23,6 @@ from sparkdl._base.inputs import split_histories
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CONTENT_KEYS, ROLE_KEYS, has_known_role
-from sparkdl.data.event_join.plan import ISO_DATE
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.io.zones import normalize_zone
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.event_encoder import EventsFeatureEncoder
 from sparkdl.data.tabular.event_fields import CODE_BITS, Field, flatten_events, match_fields, place_in_zone
@@ -37,6 +33,10 @@ from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
+from sparkdl.read.event_join.plan import ISO_DATE
+from sparkdl.read.io.arrow import get_logical_type, is_list, is_number, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings
+from sparkdl.read.io.zones import normalize_zone
 
 MIN_CHECKED_EVENTS = 100
 MIN_CHECKED_ROWS = 10

@@ -18,16 +18,16 @@ from sparkdl._base.inputs import Input
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
-from sparkdl.data.io import quantities
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import measure_lists, trim_and_mask_missing
-from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges, hide_rare_numbers, weigh_values
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.read.io import quantities
+from sparkdl.read.io.arrow import is_text
+from sparkdl.read.io.normalize import measure_lists, trim_and_mask_missing
+from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT
 
 log = logging.getLogger(__name__)
 

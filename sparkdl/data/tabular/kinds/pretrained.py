@@ -18,8 +18,6 @@ from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.inputs import Input
 from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import fits_int64, is_spark_image_type, is_text
-from sparkdl.data.io.normalize import to_numpy_vector, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
@@ -31,6 +29,8 @@ from sparkdl.data.vision.ranges import check_pixel_range
 from sparkdl.data.vision.values import describe_image_value, holds_image_files, load_image_value
 from sparkdl.data.vision.views import ImageView, measure_source
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
+from sparkdl.read.io.arrow import fits_int64, is_spark_image_type, is_text
+from sparkdl.read.io.normalize import to_numpy_vector, trim_and_mask_missing
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder

@@ -14,13 +14,13 @@ from sparkdl._base import limits
 from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl._base.inputs import Input, SparseVectorBatch
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number
-from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import InvalidValueError
+from sparkdl.read.io.arrow import is_list, is_ml_vector_type, is_number
+from sparkdl.read.io.normalize import null_mask, to_numpy_vector
 
 VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
 

@@ -12,8 +12,6 @@ import pyarrow as pa
 from sparkdl._base.audio import Recording, iter_samples
 from sparkdl._base.fields import check_choice
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.audio import Audio, serialize_recordings
@@ -21,6 +19,8 @@ from sparkdl.data.tabular.kinds.base import Markers
 from sparkdl.data.tabular.kinds.generating import GENERATION_OPTIONS, GeneratingKind
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import ConfigError
+from sparkdl.read.io.arrow import is_number, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder

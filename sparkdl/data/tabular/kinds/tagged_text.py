@@ -14,14 +14,14 @@ from sparkdl._base.inputs import BAG_ENTRY, Input
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.tagged_words import read_tagged_words, read_words
 from sparkdl.data.conventions.word_rows import are_words
-from sparkdl.data.io.arrow import is_list, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, Text
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.read.io.arrow import is_list, is_text
+from sparkdl.read.io.normalize import decode_arrow_encodings
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.tokenizer import TokenizedWords

@@ -14,13 +14,13 @@ import pyarrow.compute as pc
 from sparkdl._base import limits
 from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.io.arrow import is_binary_type, is_integral_type, is_list, is_ml_vector_type, is_number, is_text
-from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import InvalidValueError
+from sparkdl.read.io.arrow import is_binary_type, is_integral_type, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.read.io.normalize import null_mask, to_numpy_vector
 
 
 @dataclass(frozen=True)

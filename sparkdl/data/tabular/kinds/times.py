@@ -15,22 +15,22 @@ import pyarrow.compute as pc
 
 from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array
-from sparkdl.data.io.arrow import is_number, is_text
-from sparkdl.data.io.normalize import (
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.quantiles import compute_bin_edges, hide_rare_numbers
+from sparkdl.data.tabular.kinds import base
+from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
+from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.read.io.arrow import is_number, is_text
+from sparkdl.read.io.normalize import (
     parse_floats,
     parse_times,
     record_unparsable_rows,
     standardize_strings,
     trim_and_mask_missing,
 )
-from sparkdl.data.io.periods import find_period_starts
-from sparkdl.data.io.values import ISO, SERIAL, TIME_FORMATS, is_time_format
-from sparkdl.data.io.zones import attach_zone, normalize_zone, to_naive_local_time
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.stats.quantiles import compute_bin_edges, hide_rare_numbers
-from sparkdl.data.tabular.kinds import base
-from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
-from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.read.io.periods import find_period_starts
+from sparkdl.read.io.values import ISO, SERIAL, TIME_FORMATS, is_time_format
+from sparkdl.read.io.zones import attach_zone, normalize_zone, to_naive_local_time
 
 TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 NO_TIME = np.iinfo(np.int64).min  # a missing time

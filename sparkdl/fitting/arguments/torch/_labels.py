@@ -6,13 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl._base.text import format_names
-from sparkdl.data.io.normalize import normalize_string
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.labels import resolve_multilabel_target
 from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS
 from sparkdl.nn import Loss
+from sparkdl.read.io.normalize import normalize_string
+from sparkdl.read.source.opening import open_source
 from sparkdl.tasks.registry import takes_classes
 
 

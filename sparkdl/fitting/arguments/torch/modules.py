@@ -29,7 +29,6 @@ from sparkdl.api.importing.binding import (
 from sparkdl.api.importing.column_types import Column, describe_columns, has_positions, read_unscaled_rows
 from sparkdl.config.choices import INFERRED_ARGUMENTS, ModelConfig, allow_model_function_import, find_model_builder
 from sparkdl.data import PaddedTensor
-from sparkdl.data.io.arrow import is_list
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, reraise_as
@@ -50,6 +49,7 @@ from sparkdl.nn.losses.function import FunctionLoss
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module, list_overrides
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.nn.transforms.logits import split_final_activation
+from sparkdl.read.io.arrow import is_list
 from sparkdl.tasks.registry import choose_task, is_fallback_loss, predicts_probabilities, takes_classes, takes_logits
 from sparkdl.train.metrics import AUC, Accuracy
 

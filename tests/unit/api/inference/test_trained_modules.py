@@ -10,10 +10,10 @@ import pytest
 from PIL import Image
 
 import sparkdl
+from sparkdl.api.inference.row_cost import estimate_row_cost
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.cli.commands import predict
 from sparkdl.data import PaddedTensor
-from sparkdl.data.row_cost import estimate_row_cost
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, SparkdlError
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query

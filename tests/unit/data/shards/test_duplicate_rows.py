@@ -17,8 +17,8 @@ from sparkdl.data import DataInfo, Number, ShardReader
 from sparkdl.data.shards.duplicates import OccurrenceCounter
 from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.vocabulary import FIRST
+from sparkdl.read.source.opening import open_source
 from sparkdl.storage.upgrade import upgrade
 
 RNG = np.random.default_rng(5)

@@ -11,8 +11,8 @@ import pytest
 
 import sparkdl
 from sparkdl.data import Category, Number, Time
-from sparkdl.data.io.quantities import count_time_units, find_unit, parse_durations, remove_unit
 from sparkdl.errors import DataError
+from sparkdl.read.io.quantities import count_time_units, find_unit, parse_durations, remove_unit
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

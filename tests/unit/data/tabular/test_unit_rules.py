@@ -12,11 +12,11 @@ import pytest
 
 import sparkdl
 from sparkdl.data import Category
-from sparkdl.data.io.quantities import split_affixes
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.text_labels import split_numbers_and_words
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.read.io.quantities import split_affixes
 from tests.support.commands import require_success
 
 pytestmark = pytest.mark.usefixtures("one_core")
