@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from sparkdl.columns.vision.augment import augment
+from sparkdl.columns.vision.views import ImageView
 from sparkdl.data.shards.batch_plan import BatchPlan
-from sparkdl.data.vision.augment import augment
-from sparkdl.data.vision.views import ImageView
 from sparkdl.train.step.allocator import retain_freed_memory
 
 SCORED_BATCH_SIZE = 200

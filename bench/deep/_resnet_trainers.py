@@ -14,10 +14,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from sparkdl import DataSpec, Training, fit, nn
+from sparkdl.columns.vision.augment import augment
 from sparkdl.data import Flip, RandomCrop, ShardReader
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.vision.augment import augment
 from sparkdl.nn.zoo import resnet20
 from sparkdl.optim import SGD, Cosine, WarmUp
 

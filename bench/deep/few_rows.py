@@ -27,7 +27,7 @@ from sklearn.preprocessing import StandardScaler
 import sparkdl
 from bench.deep.networks import read_split
 from bench.support.report import Row, arguments, report
-from sparkdl.data.vision.views import ImageView
+from sparkdl.columns.vision.views import ImageView
 
 TEST_ROWS = 1000
 # The network, the shape of its inputs and the numbers of training rows, by data set.

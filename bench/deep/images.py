@@ -38,10 +38,10 @@ from PIL import Image
 
 import sparkdl
 from bench.data.folder import require_data
+from sparkdl.columns.vision.augmenter import Augmenter
 from sparkdl.data import DataInfo, Flip, RandomResizedCrop, ShardHandle, ShardReader
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import LocalShards, write_local_shards
-from sparkdl.data.vision.augmenter import Augmenter
 from sparkdl.train.step.allocator import retain_freed_memory
 
 STEPS = (RandomResizedCrop(), Flip())

@@ -22,7 +22,7 @@ import pandas as pd
 import sparkdl
 from bench.data.folder import require_data
 from bench.support.report import Row, arguments, report
-from sparkdl.data.vision.views import ImageView
+from sparkdl.columns.vision.views import ImageView
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 

@@ -26,7 +26,7 @@ import numpy as np
 import pandas as pd
 
 import sparkdl
-from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
+from sparkdl.columns.vocabulary import FIRST, MISSING, UNSEEN
 
 __all__ = ["main"]
 

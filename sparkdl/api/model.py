@@ -24,12 +24,8 @@ from sparkdl.api.model_methods.exporting import Exports
 from sparkdl.api.model_methods.histories import HistoryPredictions
 from sparkdl.api.model_methods.inspecting import Inspection
 from sparkdl.api.model_methods.predicting import RowPredictions
+from sparkdl.columns.text.encoders import encoders_to_tensors, quantize_frozen_encoders, set_generation_options
 from sparkdl.compiled.precision import Precision
-from sparkdl.data.text.encoders import (
-    encoders_to_tensors,
-    quantize_frozen_encoders,
-    set_generation_options,
-)
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.errors import ConfigError, InvalidTypeError, InvalidValueError, ModelFormatError
 from sparkdl.nn import Layer, Loss

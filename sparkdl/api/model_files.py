@@ -12,11 +12,11 @@ import numpy as np
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.inspection.verdict import Verdict
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.text.encoders import restore_encoders
+from sparkdl.columns.value_types import build_record_dtype
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.defaults.resolved import settings_from_json
 from sparkdl.errors import InvalidValueError, ModelFormatError, reraise_as
 from sparkdl.storage.location import METRICS_FILE, REPORT_FILE

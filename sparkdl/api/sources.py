@@ -12,15 +12,15 @@ import pyarrow as pa
 from sparkdl._base.limits import MAX_WORKERS, check_limit
 from sparkdl._base.resources import available_cpus
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
+from sparkdl.columns.encoder import Preparation
+from sparkdl.columns.labels.indices import LabelMap
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.text.detection import SAMPLE_ROWS
+from sparkdl.columns.text.encoders import load_encoders
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, Placement
-from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import Preparation
-from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
 from sparkdl.read.io.scored_inputs import LenientColumns

@@ -11,7 +11,7 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl._base.resources import is_cluster_driver
 from sparkdl.cli.autoconfig import needs_label
-from sparkdl.data.tabular.kinds.audio import DEFAULT_AUDIO_ENCODER
+from sparkdl.columns.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.guesses.folders import open_folder
 from sparkdl.fitting.guesses.kinds import DEFAULT_ENCODER

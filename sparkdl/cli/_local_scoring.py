@@ -22,8 +22,8 @@ from sparkdl.api.inference.placement import read_ahead
 from sparkdl.api.inference.row_cost import COPY, SECOND_CHARS, RowCost
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.small_files import find_row_limit
+from sparkdl.columns.kinds.audio import measure_recordings
 from sparkdl.compiled.dispatch import iterate_with_numpy
-from sparkdl.data.tabular.kinds.audio import measure_recordings
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
 from sparkdl.read.io.files import FileDataset
 from sparkdl.read.io.image_files import list_image_columns, stamp_image_file

@@ -36,7 +36,7 @@ def list_kernel_modules() -> tuple[str, ...]:
     spec = find_spec("sparkdl.ops.fast")
     assert spec is not None
     names = sorted(module.name for module in pkgutil.iter_modules(spec.submodule_search_locations))
-    others = ("sparkdl.optim.fast", "sparkdl.data.tabular._bin_kernel", "sparkdl.data.text._ngram_kernels")
+    others = ("sparkdl.optim.fast", "sparkdl.columns._bin_kernel", "sparkdl.columns.text._ngram_kernels")
     return (*(f"sparkdl.ops.fast.{name}" for name in names), *others)
 
 

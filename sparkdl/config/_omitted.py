@@ -8,9 +8,9 @@ from typing import Any
 
 from sparkdl._base.codec.location import ConfigLocation
 from sparkdl._base.omissions import list_omittable, list_omitted
+from sparkdl.columns.column_types import drop_default_count, pins_default_count
 from sparkdl.config.choices import FULL_SCHEMA, SCHEMA
 from sparkdl.config.sections import Config
-from sparkdl.data.tabular.column_types import drop_default_count, pins_default_count
 
 OMITTED = "omitted"
 PINNED = "has_min_count"  # the exceptions: columns whose default `min_count` the user has set

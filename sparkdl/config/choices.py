@@ -17,15 +17,15 @@ from sparkdl._base.fields import PATH, PretrainedName
 from sparkdl._base.lazy import LazyRegistry
 from sparkdl._base.text import find_closest_choice, match_name, suggest_name
 from sparkdl._base.typing import Shape
+from sparkdl.columns.column_types import KINDS
+from sparkdl.columns.kinds.base import Kind
+from sparkdl.columns.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.gossip import Topology
 from sparkdl.comm.gossip.topologies import TOPOLOGIES
 from sparkdl.config.search_space import parse_search_space, serialize_search_space
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import KINDS
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES

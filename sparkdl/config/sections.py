@@ -10,6 +10,7 @@ from sparkdl._base.codec.annotations import FlattenKeysMarker, ImportedType
 from sparkdl._base.codec.location import format_value
 from sparkdl._base.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval, check_fields
 from sparkdl._base.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_limit
+from sparkdl.columns.text.encoders import choose_model_task
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig, names_pretrained_model
 from sparkdl.config.retraining import (
@@ -21,7 +22,6 @@ from sparkdl.config.retraining import (
     TrainingWindowConfig,
 )
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy

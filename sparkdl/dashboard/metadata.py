@@ -9,9 +9,9 @@ from typing import Any
 
 import sparkdl
 from sparkdl._base.credentials import redact
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.dashboard.network import describe_network
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.nn import Model
 from sparkdl.nn.bags import count_bags
 

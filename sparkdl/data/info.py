@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl._base.typing import Array, Label, Shape
+from sparkdl.columns.encoder import Preparation, TableEncoder, match_training_types
+from sparkdl.columns.kinds.base import Kind
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.kinds.times import TimeFeatureEncoder
+from sparkdl.columns.labels.formats import get_label_format
+from sparkdl.columns.labels.indices import LabelMap
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.target_statistics import TargetStatistics
+from sparkdl.columns.text.lengths import RowLengths
+from sparkdl.columns.text.values import max_batch_rows
 from sparkdl.data.corrections import Corrections
-from sparkdl.data.label_formats import get_label_format
-from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec, spec_from_json, spec_to_json
 from sparkdl.data.stats.input_profile import InputProfile
 from sparkdl.data.stats.label_stats import LabelSummary
-from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
-from sparkdl.data.tabular.target_statistics import TargetStatistics
-from sparkdl.data.text.lengths import RowLengths
-from sparkdl.data.text.values import max_batch_rows
 from sparkdl.data.threshold import DecisionThreshold, find_evident_positive
 from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.storage.upgrade import upgrade

@@ -14,12 +14,12 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.inputs import Inputs
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import Kind
+from sparkdl.columns.kinds.categories import Category
+from sparkdl.columns.kinds.sparse_vectors import SparseVector
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.kinds.categories import Category
-from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.errors import DataError
 
 MAX_ENTRIES = 512  # longest vector that is split into tabular features, each with its own embedding

@@ -13,8 +13,15 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.text import format_suggestion
+from sparkdl.columns.column_types import resolve_column_encoding
+from sparkdl.columns.companions import add_companions
+from sparkdl.columns.identifiers import declare_integer_categories
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.kinds.times import Time
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.value_types import align_column_types, build_record_dtype
+from sparkdl.columns.vision.values import holds_image_files
 from sparkdl.data.corrections import Corrections
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.shards.records import format_column_dtypes
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.storage_fields import (
@@ -25,13 +32,6 @@ from sparkdl.data.storage_fields import (
     choose_storage_dtype,
     get_max_float,
 )
-from sparkdl.data.tabular.column_types import resolve_column_encoding
-from sparkdl.data.tabular.columns import align_column_types, build_record_dtype
-from sparkdl.data.tabular.companions import add_companions
-from sparkdl.data.tabular.identifiers import declare_integer_categories
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.tabular.kinds.times import Time
-from sparkdl.data.vision.values import holds_image_files
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import (
     get_logical_type,

@@ -16,11 +16,11 @@ from sparkdl._base.fields import NON_NEGATIVE
 from sparkdl._base.limits import MAX_SAMPLE_VALUES, check_limit
 from sparkdl._base.omissions import PlainDefault, list_omitted, resolve_field
 from sparkdl._base.typing import Array
+from sparkdl.columns.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
+from sparkdl.columns.kinds.base import Kind
+from sparkdl.columns.kinds.numeric import Number
+from sparkdl.columns.vision.augment import RandomResizedCrop
 from sparkdl.data.reading import ReadingOptions
-from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.kinds.numeric import Number
-from sparkdl.data.vision.augment import RandomResizedCrop
 from sparkdl.errors import ConfigError
 from sparkdl.storage.upgrade import upgrade
 

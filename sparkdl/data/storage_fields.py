@@ -13,11 +13,11 @@ import pyarrow as pa
 
 from sparkdl._base.images import PixelRange
 from sparkdl._base.typing import Shape
+from sparkdl.columns.kinds.base import TableColumn
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.vision.views import ImageView
+from sparkdl.columns.vocabulary import Vocabulary
 from sparkdl.data.shards.records import parse_record_layout
-from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.tabular.vocabulary import Vocabulary
-from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import fits_int64, get_logical_type, is_ml_vector_type, is_number, is_text
 from sparkdl.read.io.quantities import is_time_span

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from sparkdl._base.images import Size
+from sparkdl.columns.vision.augment import LUMA, Augmentation, ColorJitter, Cutout, Flip, RandomCrop, RandomResizedCrop
+from sparkdl.columns.vision.augmenter import Augmenter
+from sparkdl.columns.vision.views import Box
 from sparkdl.data.preprocess import MAX_FLOAT32_MEAN, Preprocess
-from sparkdl.data.vision.augment import LUMA, Augmentation, ColorJitter, Cutout, Flip, RandomCrop, RandomResizedCrop
-from sparkdl.data.vision.augmenter import Augmenter
-from sparkdl.data.vision.views import Box
 from sparkdl.device.passes import Pass, upload
 
 

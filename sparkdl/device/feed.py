@@ -20,10 +20,10 @@ from torch import Tensor
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.resources import available_cpus, available_memory
 from sparkdl._base.typing import Array
+from sparkdl.columns.category_dropout import CategoryDropout
+from sparkdl.columns.vision.augment import RandomResizedCrop, draw_for_steps, sample_uniform_per_row
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.shards.reader import CHUNK_ROWS, KEPT_BYTES
-from sparkdl.data.tabular.category_dropout import CategoryDropout
-from sparkdl.data.vision.augment import RandomResizedCrop, draw_for_steps, sample_uniform_per_row
 from sparkdl.device.augment import AUGMENTATIONS, Scaling, augment
 from sparkdl.device.feed_dropout import DeviceCategoryDropout
 from sparkdl.device.feed_objectives import compute_distillation_loss, compute_mixup_loss

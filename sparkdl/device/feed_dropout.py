@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.category_dropout import CategoryDropout
+from sparkdl.columns.kinds.times import MAX_BLUR, SEASON_BLUR, YEAR, Time, TimeFeatureEncoder
+from sparkdl.columns.vocabulary import UNSEEN
 from sparkdl.data.shards.hashing import GOLDEN
-from sparkdl.data.tabular.category_dropout import CategoryDropout
-from sparkdl.data.tabular.kinds.times import MAX_BLUR, SEASON_BLUR, YEAR, Time, TimeFeatureEncoder
-from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.device.passes import Pass, upload
 
 SIGN = -(2**63)  # flipping this bit orders int64 values like the uint64 values with their bits

@@ -14,11 +14,11 @@ from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
 from sparkdl._base.typing import Shape
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.encoder import Preparation, TableEncoder
+from sparkdl.columns.kinds.base import TableColumn
+from sparkdl.columns.kinds.sparse_vectors import SparseVectorFeatureEncoder
 from sparkdl.data import SparseVector
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.tabular.encoder import Preparation, TableEncoder
-from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.sparse_vectors import SparseVectorFeatureEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.tabular import escape_column_name
 

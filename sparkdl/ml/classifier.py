@@ -15,7 +15,7 @@ from pyspark.sql import DataFrame
 from sparkdl._base.devices import Device
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters, declare_param

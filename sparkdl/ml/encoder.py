@@ -28,10 +28,10 @@ from sparkdl.api.inference.row_cost import estimate_encoder_cost
 from sparkdl.api.inference.scoring_tasks import split_for_scoring
 from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
+from sparkdl.columns.kinds.audio import open_recording
+from sparkdl.columns.vision.decode import spark_image_to_array
+from sparkdl.columns.vision.values import describe_image_value, load_image_value
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.tabular.kinds.audio import open_recording
-from sparkdl.data.vision.decode import spark_image_to_array
-from sparkdl.data.vision.values import describe_image_value, load_image_value
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, reraise_as
 from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import SetParamsMixin

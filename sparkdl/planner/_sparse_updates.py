@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.columns.encoder import TableEncoder
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import FitSpec

@@ -12,10 +12,10 @@ import numpy as np
 
 from sparkdl._base.resources import BASE_BYTES
 from sparkdl._base.typing import Array
+from sparkdl.columns.vision.payloads import PayloadDecoder
 from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.reader import Batch
 from sparkdl.data.shards.shard import Decode, ShardFileInfo
-from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Ctx, Sequential
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients

@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER
+from sparkdl.columns.labels.indices import LabelMap, drop_spellings
 from sparkdl.data import DataInfo
-from sparkdl.data.labels import LabelMap, drop_spellings
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.data.threshold import DecisionThreshold
 from sparkdl.nn import Focal, Layer, Log, Loss, Model, Reduce, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.losses.graph import has_choices

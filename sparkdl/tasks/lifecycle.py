@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array, Shape
+from sparkdl.columns.encoder import TableEncoder
 from sparkdl.data import DataFiles, DataInfo, PaddedTensor
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.transforms.features import remove_head

@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label, Shape
+from sparkdl.columns.labels.mixed import count_outputs, find_classes, list_output_widths
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.mixed import count_outputs, find_classes, list_output_widths
 from sparkdl.data.spec import MULTITASK
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import MSE, BinaryCrossEntropy, Layer, Loss, Model, SoftmaxCrossEntropy, Standardized

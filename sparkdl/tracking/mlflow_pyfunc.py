@@ -24,7 +24,7 @@ from sparkdl.api.inference.session_zone import (
 )
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import read_rows
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.arrow import VECTOR_FIELDS
 from sparkdl.read.io.image_files import list_image_columns

@@ -15,11 +15,11 @@ from sparkdl._base.inputs import Inputs
 from sparkdl._base.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl._base.omissions import PlainDefault, resolve_field
 from sparkdl._base.typing import Array
+from sparkdl.columns.vision.augment import AUGMENTATIONS, Augmentation
+from sparkdl.columns.vision.augmenter import Augmenter, find_tuned_images
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
 from sparkdl.data.shards.batch_plan import BatchPlan
-from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
-from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import Model
 from sparkdl.nn.transforms.channel_order import takes_channels_first

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.nn import Model
 
 UNITS = {"max_parameters": "parameters", "max_operations": "operations per row"}  # by option of a search

@@ -31,6 +31,7 @@ from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.gpus import check_gpu_settings
+from sparkdl.columns.decided import Columns
 from sparkdl.comm import TransportOptions
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config.choices import ModelConfig
@@ -46,7 +47,6 @@ from sparkdl.fitting.arguments.presets import Preset
 from sparkdl.fitting.arguments.settings import Build
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
 from sparkdl.fitting.guesses.allowed import NEED_DROPOUT, Guesses
-from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.plan.resume import find_starting_point
 from sparkdl.fitting.run.verdict import allow_for_selection
 from sparkdl.nn import Layer

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.sources import Master, broadcast, create_backend
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.decided import Columns
 from sparkdl.data import Placement
 from sparkdl.data.spec import DataSpec
 from sparkdl.fitting.arguments.request import FitRequest
-from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.shards.dataset import add_statistics, open_examples
 from sparkdl.strategies.copies import drop_needless_spreading

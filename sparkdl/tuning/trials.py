@@ -18,15 +18,15 @@ from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import LocalBackend, TaskSlots
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import FULL_SCHEMA, SCHEMA, ModelConfig
 from sparkdl.config.sections import TuneConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
 from sparkdl.fitting.arguments.settings import UNNAMED

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.comm.compress import OneBit, TopK
 from sparkdl.data import ShardReader
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.errors import ConfigError

@@ -12,11 +12,11 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
+from sparkdl.columns.column_types import describe_parsing
+from sparkdl.columns.events.fields import flatten_events
+from sparkdl.columns.records import columns_to_structured_array
 from sparkdl.data import Category, Number, Time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.column_types import describe_parsing
-from sparkdl.data.tabular.event_fields import flatten_events
-from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.errors import DataError
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.commands import require_success

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import DataSpec, TrainedModel, Training, fit, nn
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data import ShardReader
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.optim import SGD

@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv
 
-from sparkdl.data.vision.views import ImageView
+from sparkdl.columns.vision.views import ImageView
 
 
 def encode(pixels, form="PNG", mode=None, **options):

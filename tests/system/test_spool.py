@@ -18,8 +18,8 @@ from pyspark.ml.linalg import Vectors, VectorUDT
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
 from sparkdl import DataSpec
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data import ShardReader
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards

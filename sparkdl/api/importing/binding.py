@@ -17,9 +17,9 @@ from sparkdl.api.importing.column_types import (
 )
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.specs import expect_image_files
+from sparkdl.columns.kinds.tensors import RawString
 from sparkdl.data import Number, PaddedTensor, Tensor
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.tensors import RawString
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.imported import ImportRecord

@@ -10,11 +10,12 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array, Shape
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.matrices import measure_value
+from sparkdl.columns.text.detection import SAMPLE_ROWS
 from sparkdl.data import Number
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import (
     get_logical_type,
@@ -25,7 +26,6 @@ from sparkdl.read.io.arrow import (
     is_number,
     is_text,
 )
-from sparkdl.read.io.columns import measure_value
 from sparkdl.read.source.base import Source
 from sparkdl.read.source.opening import open_source, reopen
 from sparkdl.tasks.registry import choose_task

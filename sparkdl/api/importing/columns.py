@@ -21,13 +21,13 @@ from sparkdl.api.importing.binding import (
 from sparkdl.api.importing.column_types import Column, describe_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.api.registries import IMAGE_RULES
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import ColumnStats, TableColumn
+from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.data import DataInfo, Number, PaddedTensor
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import DataSpec, decode_like_torchvision, imply_pixel_scale
 from sparkdl.data.stats.finalize import build_channel_normalizer
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, OperatorGraph
 from sparkdl.nn.operators.program import Argument

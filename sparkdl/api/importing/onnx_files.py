@@ -19,9 +19,9 @@ from sparkdl.api.importing.column_types import Column, scales_arrays
 from sparkdl.api.importing.columns import LIST_LENGTH, SHAPE_REMEDY, Network, describe_features
 from sparkdl.api.importing.onnx_runtime import build_runtime_network
 from sparkdl.api.importing.outputs import name_final_operator
+from sparkdl.columns.kinds.tensors import RawString
 from sparkdl.data import Tensor
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.tensors import RawString
 from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Model, Sigmoid
 from sparkdl.nn.imported import ImportRecord, get_import_record

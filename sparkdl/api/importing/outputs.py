@@ -11,8 +11,8 @@ import numpy as np
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Label, Shape
 from sparkdl.api.importing.columns import Network
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data import DataInfo
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import SEGMENTATION
 from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Softmax, SoftmaxCrossEntropy

@@ -15,15 +15,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import Feature
+from sparkdl.columns.kinds.categories import CategoryFeatureEncoder
+from sparkdl.columns.kinds.times import NO_TIME
+from sparkdl.columns.target_statistics import TargetStatistics
+from sparkdl.columns.time_keys import STEPS, TimeKey
+from sparkdl.columns.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.data import Time
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT, KEY_SHIFTS
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import Feature
-from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
-from sparkdl.data.tabular.kinds.times import NO_TIME
-from sparkdl.data.tabular.target_statistics import TargetStatistics
-from sparkdl.data.tabular.time_keys import STEPS, TimeKey
-from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.nn.onnx.common import INT64, ExportedTensor
 from sparkdl.nn.onnx.writer import GraphWriter
 

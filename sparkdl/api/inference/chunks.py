@@ -12,9 +12,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
+from sparkdl.columns.kinds.chat import Chat
+from sparkdl.columns.kinds.pretrained import CHARS_PER_TOKEN
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.tabular.kinds.chat import Chat
-from sparkdl.data.tabular.kinds.pretrained import CHARS_PER_TOKEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.layers.decoder import TextDecoder

@@ -12,10 +12,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl._base.logs import inform
+from sparkdl.columns import records, warnings
+from sparkdl.columns.kinds.base import TableColumn
 from sparkdl.data import DataInfo
 from sparkdl.data.stats import dataset
-from sparkdl.data.tabular import records, warnings
-from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.read.io.scored_inputs import ONE_FILE, LenientColumns, UnreadableInputError
 from sparkdl.read.spark.columns import quote_column
 from sparkdl.read.spark.location import to_display_path

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from sparkdl._base.audio import AUDIO_SIGNATURE
+from sparkdl.columns.vision.values import IMAGE_SIGNATURE, is_image_path
 from sparkdl.data import DataInfo
-from sparkdl.data.vision.values import IMAGE_SIGNATURE, is_image_path
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.image_files import list_image_columns
 

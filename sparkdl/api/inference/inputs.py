@@ -18,12 +18,12 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.inference.scoring import _reshape_samples
 from sparkdl.api.sources import read_rows
+from sparkdl.columns.conventions.chats import is_message
+from sparkdl.columns.kinds.tagged_text import TaggedText
+from sparkdl.columns.text.encoders import is_finished
+from sparkdl.columns.vision.views import Box
 from sparkdl.data import Audio, Categories, Chat, DataInfo, Image, PaddedTensor, Tensor, Text
-from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.tabular.kinds.tagged_text import TaggedText
-from sparkdl.data.text.encoders import is_finished
-from sparkdl.data.vision.views import Box
 from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.read.io.in_memory import is_vector
 from sparkdl.read.io.options import COMPRESSIONS, EXTENSIONS

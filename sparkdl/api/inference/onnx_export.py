@@ -15,11 +15,11 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.api.inference._onnx_statistics import describe_time_inputs, emit_target_statistics, list_exported_features
 from sparkdl.api.inference.inputs import build_crop_matrices
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import Feature
+from sparkdl.columns.kinds.numeric import choose_float_dtype, is_lossy_in_float32
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import Feature
-from sparkdl.data.tabular.kinds.numeric import choose_float_dtype, is_lossy_in_float32
 from sparkdl.data.threshold import DecisionThreshold
 from sparkdl.nn import (
     AsinhScaled,

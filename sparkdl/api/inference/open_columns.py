@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from sparkdl.api.registries import BINDERS
+from sparkdl.columns.text.encoders import is_finished
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import is_finished
 from sparkdl.read.source.frames import convert_frame
 
 PAIR = ("text", "text_pair")

@@ -13,8 +13,8 @@ import pyarrow as pa
 from sparkdl._base.device_jobs import ScoringOptions, choose_local_device, count_device_rows
 from sparkdl._base.devices import ASSIGN, Device, DeviceSlot, has_gpu_driver
 from sparkdl.api.inference.row_cost import RowCost
+from sparkdl.columns.text.encoders import set_encoder_device
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import set_encoder_device
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Model
 from sparkdl.read.source.frames import is_spark_frame

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from sparkdl.columns.kinds.chat import Chat
+from sparkdl.columns.kinds.pretrained import PretrainedKind, select_pretrained
+from sparkdl.columns.kinds.speech import Speech
+from sparkdl.columns.kinds.tagged_text import TaggedText
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.chat import Chat
-from sparkdl.data.tabular.kinds.pretrained import PretrainedKind, select_pretrained
-from sparkdl.data.tabular.kinds.speech import Speech
-from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder

@@ -11,7 +11,7 @@ from typing import Any, NoReturn, Self
 import numpy as np
 
 from sparkdl._base.typing import Array, Label
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError, InvalidRowError, InvalidValueError, SparkdlError, require_package, reraise_as
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.layer import Params

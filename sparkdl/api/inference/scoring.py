@@ -24,6 +24,11 @@ from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.placement import place_model, read_ahead, weigh_row
 from sparkdl.api.inference.row_cost import COPY, RowCost, estimate_row_cost
 from sparkdl.api.inference.small_network import SmallNetwork
+from sparkdl.columns.companions import AFFIX, has_amounts
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.text.encoders import is_finished
+from sparkdl.columns.vocabulary import UNSEEN
+from sparkdl.columns.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import DataInfo, Number, Tensor, Text, Words
 from sparkdl.data.info import get_statistics
@@ -31,11 +36,6 @@ from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, features_to_array, labeled_batch_to_arrays
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.companions import AFFIX, has_amounts
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.vocabulary import UNSEEN
-from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
-from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError, InvalidRowError
 from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions, has_choices

@@ -25,9 +25,9 @@ from pyspark.sql import types as T
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
 from sparkdl.api.inference.row_cost import COPY, SECOND_CHARS, RowCost
+from sparkdl.columns.kinds.audio import measure_recordings
 from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, count_slots, round_to_tasks, weigh_network
 from sparkdl.data.stats.invalid_rows import POSITION
-from sparkdl.data.tabular.kinds.audio import measure_recordings
 from sparkdl.read.spark.arrow_function import create_udf
 from sparkdl.read.spark.columns import quote_column
 from sparkdl.read.spark.input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan

@@ -10,9 +10,9 @@ from datetime import timedelta
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.times import Time
 from sparkdl.data import DataInfo
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.errors import DataError
 from sparkdl.read.io.zones import normalize_zone, to_naive_local_time
 

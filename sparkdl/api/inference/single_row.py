@@ -19,14 +19,14 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import Feature
+from sparkdl.columns.kinds.numeric import is_plain_number
+from sparkdl.columns.vocabulary import FIRST
+from sparkdl.columns.warnings import MIN_EMPTY_ROWS
 from sparkdl.data import Category, DataInfo
 from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import Feature
-from sparkdl.data.tabular.kinds.numeric import is_plain_number
-from sparkdl.data.tabular.vocabulary import FIRST
-from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS
 from sparkdl.errors import DataError
 from sparkdl.read.io.normalize import normalize_string_array, trim_and_mask_missing
 from sparkdl.read.io.python_times import convert_numpy_time

@@ -27,6 +27,7 @@ from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.api.inference.scoring_tasks import estimate_rows, plan_input, split_planned_rows
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
+from sparkdl.columns.encoder import TableEncoder
 from sparkdl.compiled.dispatch import is_left_to_size, iterate_with_numpy, use_numpy_in_thread
 from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
@@ -34,7 +35,6 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.parallelism import is_long_scoring_job
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
 from sparkdl.nn.table_scoring import TableScorer

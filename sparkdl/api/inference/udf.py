@@ -15,9 +15,9 @@ from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.scoring_tasks import TEXT_WAVES
 from sparkdl.api.inference.spark import create_scoring_udf
+from sparkdl.columns.vision.values import is_file_struct_type
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.parallelism import count_slots
-from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.arrow import is_ml_vector_type, is_spark_image_type
 from sparkdl.read.names import match_batch

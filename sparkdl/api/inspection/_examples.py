@@ -18,13 +18,13 @@ from sparkdl.api.inspection.error_analysis import (
     _move_channels_last,
     _shrink,
 )
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.matrices import get_decoded_column
+from sparkdl.columns.vision.decode import spark_image_to_array
+from sparkdl.columns.vision.values import load_image_value
 from sparkdl.data import DataInfo, Image
-from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.vision.decode import spark_image_to_array
-from sparkdl.data.vision.values import load_image_value
 from sparkdl.read.io.arrow import is_list, is_text
-from sparkdl.read.io.columns import get_decoded_column
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 

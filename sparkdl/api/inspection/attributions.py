@@ -32,14 +32,14 @@ from sparkdl.api.inspection.explained_rows import (
     predict_explained,
 )
 from sparkdl.api.inspection.explanation_views import Section, plot_explanation, tabulate_explanation
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.events.kept import select_events, store_events
+from sparkdl.columns.kinds.base import Feature
+from sparkdl.columns.kinds.numeric import ANY_WORD, Number
+from sparkdl.columns.text.encoders import set_encoder_device
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kept_events import select_events, store_events
-from sparkdl.data.tabular.kinds.base import Feature
-from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
-from sparkdl.data.text.encoders import set_encoder_device
 from sparkdl.errors import ConfigError
 from sparkdl.storage.figures import save_figure
 

@@ -17,8 +17,8 @@ from sparkdl.api.inspection.evaluate import MAX_UNSEEN_CLASSES, drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.sources import check_scored_rows
+from sparkdl.columns.labels.indices import drop_spellings
 from sparkdl.dashboard.card import render_comparison
-from sparkdl.data.labels import drop_spellings
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.source.frames import convert_frame
 from sparkdl.read.source.opening import open_source

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
 from sparkdl.errors import DataError
 from sparkdl.nn.losses.graph import has_choices
 from sparkdl.nn.transforms.channel_order import takes_channels_first

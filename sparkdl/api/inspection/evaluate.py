@@ -18,11 +18,11 @@ from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.inference.small_files import find_row_limit
 from sparkdl.api.sources import check_scored_rows, materialize_shards
 from sparkdl.backends.base import BroadcastRef
+from sparkdl.columns.labels.indices import LabelMap
+from sparkdl.columns.text.encoders import is_finished
 from sparkdl.compiled.dispatch import use_numpy_if
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
-from sparkdl.data.labels import LabelMap
-from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError, InvalidRowError
 from sparkdl.nn.table_scoring import MAX_ROWS, TableScorer
 from sparkdl.read.source.opening import open_source

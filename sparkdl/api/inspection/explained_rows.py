@@ -12,13 +12,13 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.entries import expand_vectors
+from sparkdl.columns.events.kept import select_events, store_events
+from sparkdl.columns.kinds.base import Feature
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.entries import expand_vectors
-from sparkdl.data.tabular.kept_events import select_events, store_events
-from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.read.io.quantities import SECONDS
 from sparkdl.read.names import match_batch
 from sparkdl.tasks.classification import expand_binary_probabilities

@@ -25,8 +25,8 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.backends.spark.errors import translate_spark_errors
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data import DataInfo
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import ValidatedLabeledRows

@@ -18,10 +18,10 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection._examples import CANDIDATES, describe_answers, describe_examples, find_shown_column
 from sparkdl.api.inspection.error_analysis import analyze_errors, find_key_columns, sample_rows
 from sparkdl.api.inspection.importance import _measure_importance
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.storage.outputs import write_file

@@ -12,8 +12,8 @@ import numpy as np
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.verdict import Verdict
+from sparkdl.columns.text.encoders import set_encoder_device, set_encoder_precision
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import set_encoder_device, set_encoder_precision
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Model

@@ -11,10 +11,10 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.apps.anomalies.network import DenoisingLoss
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
-from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
-from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.categories import CategoryFeatureEncoder
+from sparkdl.columns.kinds.numeric import AsinhFeatureEncoder
+from sparkdl.columns.kinds.times import TimeFeatureEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.decoders import Decoder, OutputColumns
 

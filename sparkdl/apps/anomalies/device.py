@@ -21,8 +21,8 @@ from sparkdl.apps.anomalies.network import (
     DenoisingLoss,
     draw_noise_key,
 )
+from sparkdl.columns.vocabulary import UNSEEN
 from sparkdl.data.shards.hashing import GOLDEN, mix64
-from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.device.feed_dropout import mix_signed
 from sparkdl.device.layers.tabular import look_up, read_rows
 from sparkdl.device.losses.predictions import predicts

@@ -19,8 +19,8 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
 from sparkdl._base.typing import Array, Shape
+from sparkdl.columns.vocabulary import UNSEEN
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
-from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Params, ParamSpec, add_memory_cost

@@ -17,9 +17,9 @@ from sparkdl.apps.anomalies.network import (
     Denoiser,
     DenoisingLoss,
 )
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
-from sparkdl.data.tabular.vocabulary import UNSEEN
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.numeric import AsinhFeatureEncoder
+from sparkdl.columns.vocabulary import UNSEEN
 from sparkdl.nn.layer import Params
 from sparkdl.nn.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
 from sparkdl.nn.onnx.writer import GraphWriter

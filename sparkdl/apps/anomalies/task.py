@@ -19,15 +19,15 @@ from sparkdl.apps.anomalies import defaults
 from sparkdl.apps.anomalies.decoders import RowDecoder, ScoreDecoder
 from sparkdl.apps.anomalies.metrics import RANKINGS, UNKNOWN, ReconstructionError, Threshold
 from sparkdl.apps.anomalies.network import MAX_STATES, Denoiser, DenoisingLoss
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.numeric import AsinhFeatureEncoder
+from sparkdl.columns.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
+from sparkdl.columns.matrices import get_decoded_column
 from sparkdl.data import DataInfo, Number
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
-from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
 from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
-from sparkdl.read.io.columns import get_decoded_column
 from sparkdl.read.io.normalize import trim_and_mask_missing
 from sparkdl.tasks.analysis import MAX_MISTAKES, ErrorAnalysis
 from sparkdl.tasks.base import Task

@@ -11,12 +11,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.apps.forecasting.spec import TimeSeries
+from sparkdl.columns.column_types import describe_parsing, kind_from_json
+from sparkdl.columns.events.fields import Field
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.string_columns import INTEGER
 from sparkdl.data import Category, DataSpec, Number, Time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.column_types import describe_parsing, kind_from_json
-from sparkdl.data.tabular.event_fields import Field
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.string_columns import INTEGER
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.reading import guess_columns
 from sparkdl.read.io.arrow import is_number, is_text

@@ -26,9 +26,9 @@ from sparkdl.apps.forecasting.frequency import (
     write_times,
 )
 from sparkdl.apps.forecasting.spec import TimeSeries
+from sparkdl.columns.events.fields import Field
+from sparkdl.columns.vocabulary import FIRST, Vocabulary
 from sparkdl.data import Category
-from sparkdl.data.tabular.event_fields import Field
-from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import DataError
 from sparkdl.read.io.normalize import normalize_string_array
 

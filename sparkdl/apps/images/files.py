@@ -17,14 +17,14 @@ import pyarrow as pa
 from sparkdl._base.images import PixelRange, open_reduced_image, read_deep_pixels
 from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
 from sparkdl._base.typing import Shape
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.vision.decode import spark_image_to_array
+from sparkdl.columns.vision.masks import decode_mask, have_conflicts
+from sparkdl.columns.vision.ranges import choose_pixel_range
+from sparkdl.columns.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
+from sparkdl.columns.vision.views import ANY_RANGE
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec, add_guesses, forbids_cropping, list_guesses
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.vision.decode import spark_image_to_array
-from sparkdl.data.vision.masks import decode_mask, have_conflicts
-from sparkdl.data.vision.ranges import choose_pixel_range
-from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
-from sparkdl.data.vision.views import ANY_RANGE
 from sparkdl.errors import ConfigError
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 from sparkdl.read.io.arrow import get_logical_type, is_spark_image_type, is_text

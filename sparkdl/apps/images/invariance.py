@@ -15,8 +15,8 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.vision.augment import Augmentation
 from sparkdl.data import DataInfo, Flip, RandomCrop
-from sparkdl.data.vision.augment import Augmentation
 
 MIN_SIDE = 16
 SHIFT_SHARE = 1 / 16  # of the shorter side

@@ -19,11 +19,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
-from sparkdl.data import DataInfo, ShardHandle
-from sparkdl.data.info import get_statistics, replace_statistics
-from sparkdl.data.stats.cell_index import CellIndex
-from sparkdl.data.stats.cell_sums import FOLDS, INDEX_BITS, MAX_INDEX, MAX_THIRD_INDEX, measure_cell
-from sparkdl.data.tabular.target_statistics import (
+from sparkdl.columns.target_statistics import (
     COUNT_SCALE,
     Group,
     TargetStatistics,
@@ -31,6 +27,10 @@ from sparkdl.data.tabular.target_statistics import (
     convert_to_inputs,
     find_known,
 )
+from sparkdl.data import DataInfo, ShardHandle
+from sparkdl.data.info import get_statistics, replace_statistics
+from sparkdl.data.stats.cell_index import CellIndex
+from sparkdl.data.stats.cell_sums import FOLDS, INDEX_BITS, MAX_INDEX, MAX_THIRD_INDEX, measure_cell
 from sparkdl.fitting.shards.label_sums import choose_tree_depth, read_terms
 from sparkdl.fitting.shards.sample import read_weighted_rows
 

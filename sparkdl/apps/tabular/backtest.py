@@ -26,6 +26,10 @@ from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.networks import Job, Work, train_network
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import COARSE_BINS, Feature
+from sparkdl.columns.kinds.times import DAY, TimeFeatureEncoder
+from sparkdl.columns.vocabulary import FIRST, UNSEEN
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.dispatch import inherit_kernels
 from sparkdl.data import DataInfo
@@ -33,10 +37,6 @@ from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.stats.time_split import find_cutoff
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import COARSE_BINS, Feature
-from sparkdl.data.tabular.kinds.times import DAY, TimeFeatureEncoder
-from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
 from sparkdl.fitting.run.baseline import score_baseline
 from sparkdl.fitting.run.finishing import FinishedLoop
 from sparkdl.fitting.run.verdict import beats_baseline, select_scalars

@@ -13,8 +13,8 @@ from sparkdl._base.sources import CHECKPOINT, Decision, SettingSource
 from sparkdl.apps.tabular.bags import Bagging
 from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
+from sparkdl.columns.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.data import DataInfo
-from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.fitting.arguments.presets import SAVED_BAGS
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import MANY_ROWS

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from sparkdl._base.omissions import apply_default, apply_defaults
 from sparkdl._base.sources import SettingSource
+from sparkdl.columns.encoder import TableEncoder
 from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.fitting.defaults import large_batch
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.holdout import fill_validation

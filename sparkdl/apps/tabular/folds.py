@@ -13,9 +13,9 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, Shards
+from sparkdl.columns.target_statistics import TargetStatistics
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, take_rows
-from sparkdl.data.tabular.target_statistics import TargetStatistics
 
 JOB_VALUES = 1 << 22  # of the rows, that one job brings to the driver
 

@@ -21,13 +21,13 @@ from sparkdl.apps.tabular._statistic_groups import (
     choose_groups,
 )
 from sparkdl.backends.base import Backend, Shards
+from sparkdl.columns.encoder import TableEncoder, measure_vocabularies
+from sparkdl.columns.target_statistics import Targets, TargetStatistics
+from sparkdl.columns.time_keys import TimeKey, list_time_keys
+from sparkdl.columns.vocabulary import Vocabulary
 from sparkdl.data import Category, DataInfo, Time
 from sparkdl.data.stats.cell_sums import FOLD_BITS, CellSums, find_runs
 from sparkdl.data.stats.quantiles import hide_rare_numbers
-from sparkdl.data.tabular.encoder import TableEncoder, measure_vocabularies
-from sparkdl.data.tabular.target_statistics import Targets, TargetStatistics
-from sparkdl.data.tabular.time_keys import TimeKey, list_time_keys
-from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.fitting.defaults.columns import is_large_table
 from sparkdl.fitting.shards.label_sums import Baseline, sum_labels
 from sparkdl.fitting.shards.sample import read_weighted_rows

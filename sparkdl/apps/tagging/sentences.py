@@ -6,9 +6,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.conventions.word_rows import find_sentence_column, group_words, list_sentence_names
+from sparkdl.columns.conventions.word_rows import find_sentence_column, group_words, list_sentence_names
+from sparkdl.columns.text.detection import SAMPLE_ROWS
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.read.io.sentences import TagRequest
 from sparkdl.read.source.opening import find_file_format, open_source
 from sparkdl.tasks.groups import is_spark

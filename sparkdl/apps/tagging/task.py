@@ -15,17 +15,17 @@ import pyarrow.compute as pc
 from sparkdl._base.inputs import BAG_ENTRY, concatenate_padded
 from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.tagging.sentences import join_word_rows
+from sparkdl.columns.conventions.tagged_words import read_words
+from sparkdl.columns.kinds.tagged_text import TaggedText
+from sparkdl.columns.matrices import get_decoded_column
 from sparkdl.data import DataInfo
-from sparkdl.data.conventions.tagged_words import read_words
 from sparkdl.data.spec import TAGGING as NAME
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Model, PerStep
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.nn.zoo.sequence import keep_steps
 from sparkdl.read.io.arrow import is_list
-from sparkdl.read.io.columns import get_decoded_column
 from sparkdl.read.io.normalize import measure_lists
 from sparkdl.read.source.opening import open_source
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion

@@ -11,8 +11,8 @@ from sparkdl import nn
 from sparkdl._base.inputs import BAG_ENTRY
 from sparkdl._base.typing import Array
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.data import Chat, DataInfo, Text
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.fitting.shards.sample import read_first_rows
 from sparkdl.train import FitSpec
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import SettingSource
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.fitting.defaults import large_batch
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.large_batch import (

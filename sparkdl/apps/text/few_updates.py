@@ -16,8 +16,8 @@ from typing import ClassVar
 from sparkdl._base.omissions import apply_default
 from sparkdl._base.sources import Decision, SettingSource
 from sparkdl.apps.text.finetuning_defaults import Rates, build_finetuning_schedule, choose_finetuning_lr
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.fitting.defaults.large_batch import set_batch_size
 from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
 from sparkdl.nn.layers.encoders import find_encoders

@@ -20,8 +20,8 @@ from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.text.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BinaryCrossEntropy, Layer, Model
 from sparkdl.nn.layers.encoders import find_column_encoders, find_encoders

@@ -15,10 +15,10 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.api.inference.row_cost import COPY
 from sparkdl.apps.text.networks import find_decoder, open_engine
 from sparkdl.apps.text.transcripts import TranscriptDecoder
+from sparkdl.columns.text.encoders import set_generation_options
 from sparkdl.data import Chat, DataInfo, Speech
 from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.encoders import set_generation_options
 from sparkdl.errors import ConfigError
 from sparkdl.nn.generation import Engine, answer_texts
 from sparkdl.nn.layers.encoders import find_encoders

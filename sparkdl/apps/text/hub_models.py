@@ -16,20 +16,20 @@ from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
-from sparkdl.data import DataInfo
-from sparkdl.data.labels import LabelMap
-from sparkdl.data.spec import TAGGING, DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
-from sparkdl.data.tabular.kinds.chat import Chat
-from sparkdl.data.tabular.kinds.pretrained import PretrainedKind, select_pretrained
-from sparkdl.data.text.encoders import (
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import ColumnSource, ColumnStats, TableColumn
+from sparkdl.columns.kinds.chat import Chat
+from sparkdl.columns.kinds.pretrained import PretrainedKind, select_pretrained
+from sparkdl.columns.labels.indices import LabelMap
+from sparkdl.columns.text.encoders import (
     KINDS_BY_MODALITY,
     declare_model_columns,
     drop_fine_tuned_encoder_weights,
     join_chat_columns,
     load_encoders,
 )
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import TAGGING, DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.features import is_pair_model
 from sparkdl.nn.layers.encoders import find_encoders

@@ -14,11 +14,11 @@ from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_one_text
 from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.hub_models import rename_features
+from sparkdl.columns.conventions.chats import is_message
+from sparkdl.columns.kinds.chat import holds_messages
+from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.data import DataInfo
-from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.chat import holds_messages
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.features import FIRST_TEXT, find_prompts
 from sparkdl.fitting.guesses.profile import ColumnProfile

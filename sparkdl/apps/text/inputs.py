@@ -12,13 +12,13 @@ from sparkdl.apps.text import defaults, finetune, finetuning_defaults, networks
 from sparkdl.apps.text.finetuning_defaults import fill_finetuning_defaults
 from sparkdl.apps.text.recipes import FineTuningRecipe, TextRecipe
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import DataInfo
-from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.encoders import (
+from sparkdl.columns.text.encoders import (
     drop_fine_tuned_encoder_weights,
     list_finetuned_encoders,
     list_pretrained_features,
 )
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.defaults import large_batch
 from sparkdl.fitting.defaults.components import FitComponents

@@ -24,11 +24,11 @@ from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_default
 from sparkdl.apps.text.generation import GENERATION, get_chat_kind, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model, find_decoder
 from sparkdl.backends.base import BroadcastRef
+from sparkdl.columns.conventions.chats import awaits_answer, parse_chat
+from sparkdl.columns.text.encoders import list_finetuned_encoders
 from sparkdl.data import Chat, DataInfo, ShardHandle
-from sparkdl.data.conventions.chats import awaits_answer, parse_chat
 from sparkdl.data.shards.shard import Shard
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints

@@ -17,10 +17,10 @@ from sparkdl.apps.text.finetuning_defaults import EPOCHS, Rates, fill_finetuning
 from sparkdl.apps.text.language_models import choose_answer_recipe, choose_prompt_format
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import Chat, DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.fitting.arguments.presets import Preset
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.holdout import fill_validation

@@ -10,9 +10,9 @@ from typing import Any, cast
 from sparkdl import nn
 from sparkdl._base.inputs import Input, Inputs
 from sparkdl._base.typing import Shape
+from sparkdl.columns.events.encoder import list_event_encoders
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.data import DataInfo, Text
-from sparkdl.data.tabular.event_encoder import list_event_encoders
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.generation import Engine

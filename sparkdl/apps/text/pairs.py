@@ -13,11 +13,11 @@ import pyarrow as pa
 from sparkdl import nn
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.typing import Array, Shape
+from sparkdl.columns.matrices import get_decoded_column
 from sparkdl.data import DataInfo, Text
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import ABSENT
-from sparkdl.read.io.columns import get_decoded_column
 from sparkdl.read.io.normalize import trim_and_mask_missing
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, ValueDecoder

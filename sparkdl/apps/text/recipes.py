@@ -12,8 +12,8 @@ from sparkdl.apps.text.networks import (
     build_shallow_network,
     replace_input_layer_with_column_encoders,
 )
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.data import DataInfo
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.recipes.base import Origin
 

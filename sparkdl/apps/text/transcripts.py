@@ -11,8 +11,8 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.apps.text.networks import find_decoder, open_engine
-from sparkdl.data.tabular.kinds.audio import iter_recordings, open_recording
-from sparkdl.data.tabular.kinds.speech import Speech
+from sparkdl.columns.kinds.audio import iter_recordings, open_recording
+from sparkdl.columns.kinds.speech import Speech
 from sparkdl.nn.generation import Engine
 from sparkdl.nn.numpy_engine import NumpyEngine
 from sparkdl.pretrained.spectrograms import FRAME_RATE

@@ -19,8 +19,8 @@ from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.hub_models import assemble_classifier, describe_classifier, load_finished_model
 from sparkdl.apps.text.networks import build_named_model
+from sparkdl.columns.text.encoders import load_encoders
 from sparkdl.data import DataSpec, Text
-from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head

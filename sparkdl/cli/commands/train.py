@@ -35,13 +35,13 @@ from sparkdl.cli._tracking import finish_logging, has_unlogged_model
 from sparkdl.cli.autoconfig import add_data_options, needs_label, open_training_data, select_columns
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.text.encoders import declare_model_columns
 from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import Config, load
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
 from sparkdl.data.spec import DataSpec, add_guesses
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.fitting.arguments.base_models import identify_base_model, use_stored_base
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.inference import infer_config

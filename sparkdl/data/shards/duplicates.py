@@ -8,13 +8,13 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.label_kinds.base import to_fixed_binary
+from sparkdl.columns.labels.base import to_fixed_binary
+from sparkdl.columns.vision.payloads import PayloadDecoder
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
 from sparkdl.data.stats.copies import MAX_COPIES
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
-from sparkdl.data.vision.payloads import PayloadDecoder
 
 
 class OccurrenceCounter:

@@ -14,9 +14,10 @@ from itertools import chain
 import pyarrow as pa
 
 from sparkdl._base.security import get_security
+from sparkdl.columns.encoder import Preparation, match_training_types
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data.corrections import Corrections
 from sparkdl.data.info import DataInfo
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage
 from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
@@ -25,7 +26,6 @@ from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import NO_ROWS, build_data_info, update_shard_counts
-from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError
 from sparkdl.storage.encryption import generate_key
 

@@ -15,8 +15,25 @@ import pyarrow.compute as pc
 
 from sparkdl._base.images import Size
 from sparkdl._base.typing import Array
-from sparkdl.data.label_kinds.base import LabelBatch, to_fixed_binary
-from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.columns.companions import select_identifying_bytes
+from sparkdl.columns.entries import expand_vectors
+from sparkdl.columns.kinds.base import EncodedCategories
+from sparkdl.columns.kinds.chat import hash_prompts
+from sparkdl.columns.labels.base import LabelBatch, to_fixed_binary
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.long_values import VocabularyGuard
+from sparkdl.columns.matrices import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
+from sparkdl.columns.records import columns_to_structured_array
+from sparkdl.columns.text.values import (
+    VariableLengthKind,
+    join_payloads,
+    max_batch_rows,
+    serialize_columns,
+    serialize_variable_length_columns,
+)
+from sparkdl.columns.value_types import build_record_dtype
+from sparkdl.columns.vision.image_columns import read_images
+from sparkdl.columns.vision.payloads import MAX_ZOOM, SMALL_VALUES, PayloadDecoder
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import (
     combine_hashes,
@@ -31,24 +48,7 @@ from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, forma
 from sparkdl.data.stats.invalid_rows import POSITION, InvalidRowCollector
 from sparkdl.data.stats.time_split import find_gap_start, read_times
 from sparkdl.data.storage_fields import StorageField
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.companions import select_identifying_bytes
-from sparkdl.data.tabular.entries import expand_vectors
-from sparkdl.data.tabular.kinds.base import EncodedCategories
-from sparkdl.data.tabular.kinds.chat import hash_prompts
-from sparkdl.data.tabular.long_values import VocabularyGuard
-from sparkdl.data.tabular.records import columns_to_structured_array
-from sparkdl.data.text.values import (
-    VariableLengthKind,
-    join_payloads,
-    max_batch_rows,
-    serialize_columns,
-    serialize_variable_length_columns,
-)
-from sparkdl.data.vision.payloads import MAX_ZOOM, SMALL_VALUES, PayloadDecoder
 from sparkdl.errors import DataError
-from sparkdl.read.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
-from sparkdl.read.io.image_columns import read_images
 from sparkdl.read.io.normalize import null_mask
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks

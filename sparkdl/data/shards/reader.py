@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.vision.payloads import PayloadDecoder
 from sparkdl.data.info import DataInfo, encode_out_of_fold
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.memory_limit import limit_cache_bytes
 from sparkdl.data.shards.shard import Decode, RawRowArrays, Shard, ShardFileInfo, ShardHandle, shard_batch_to_arrays
-from sparkdl.data.vision.payloads import PayloadDecoder
 
 Batch = tuple[Array, Array, Array | None]
 KEPT_BYTES = 64 << 20  # shards up to this size are preprocessed once for all epochs

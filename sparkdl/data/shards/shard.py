@@ -15,11 +15,11 @@ import pyarrow as pa
 
 from sparkdl._base.resources import is_out_of_descriptors
 from sparkdl._base.typing import Array
+from sparkdl.columns.vision.payloads import PayloadDecoder
 from sparkdl.data.shards._encrypted import EncryptedColumn
 from sparkdl.data.shards._windows import ColumnExtent, WindowedColumn, WindowReader
 from sparkdl.data.shards.memory_limit import is_out_of_memory, limit_cache_bytes
 from sparkdl.data.shards.records import RecordLayout, parse_record_layout
-from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.errors import SparkdlError
 from sparkdl.storage.encryption import DecryptingReader
 

@@ -10,9 +10,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl._base.spark_settings import read_setting
-from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
+from sparkdl.columns.conventions.word_rows import find_sentence_column, group_words
+from sparkdl.columns.text.detection import SAMPLE_ROWS
 from sparkdl.data.spark.parallelism import read_default_parallelism
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.read.spark.columns import quote_column
 from sparkdl.read.spark.input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
 

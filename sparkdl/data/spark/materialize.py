@@ -25,9 +25,10 @@ from pyspark.sql import DataFrame
 from sparkdl._base.logs import inform
 from sparkdl._base.security import read_security
 from sparkdl._base.stopping import shield_from_stop
+from sparkdl.columns.encoder import Preparation, match_training_types
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data.corrections import Corrections
 from sparkdl.data.info import DataInfo
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import (
     RowStorageSpec,
     match_training_storage_types,
@@ -42,7 +43,6 @@ from sparkdl.data.spark.handles import WRITE_ATTEMPTS, CachedShardLocations
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.stats.receipt import MixedAttemptsError
-from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import TrainingError
 from sparkdl.read.spark.columns import to_arrow_field
 from sparkdl.read.spark.files import get_saved_reader_settings

@@ -18,9 +18,9 @@ from pyspark.sql import functions as F
 
 from sparkdl._base.counting import COUNTER
 from sparkdl._base.spark_settings import read_setting
+from sparkdl.columns.kinds.pretrained import select_pretrained
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import POSITION
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.read.spark.columns import TableReader, prepare_arrow_transfer, quote_name
 from sparkdl.read.spark.input_plan import ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
 from sparkdl.read.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition

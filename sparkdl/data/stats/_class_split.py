@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from sparkdl._base.logs import inform, question
+from sparkdl.columns.kinds.pretrained import select_pretrained
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.label_stats import ClassExtent
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 
 log = logging.getLogger(__name__)
 

@@ -10,15 +10,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
+from sparkdl.columns.kinds.pretrained import Text
+from sparkdl.columns.matrices import to_numeric_array
+from sparkdl.columns.stats import TableStats
+from sparkdl.columns.value_types import build_record_dtype
 from sparkdl.data.corrections import Corrections
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_column, hash_rows
 from sparkdl.data.stats.quantiles import RowSample
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
-from sparkdl.data.tabular.kinds.pretrained import Text
-from sparkdl.data.tabular.stats import TableStats
-from sparkdl.read.io.columns import to_numeric_array
 
 SAMPLE_ROWS = 512
 MAX_COPIES = 20  # more equal rows suggest a table of few levels, which needs them on both sides

@@ -13,8 +13,14 @@ import pyarrow as pa
 from sparkdl._base.limits import MAX_CLASSES
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.label_kinds.base import to_matrix
-from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.columns.kinds.base import EncodedCategories
+from sparkdl.columns.labels.base import to_matrix
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.labels.strings import NOT_A_NUMBER
+from sparkdl.columns.matrices import to_numeric_array
+from sparkdl.columns.stats import TableStats
+from sparkdl.columns.value_types import build_record_dtype
+from sparkdl.columns.vision.masks import Swatch, have_conflicts
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.spec import DataSpec
@@ -33,13 +39,7 @@ from sparkdl.data.stats.label_stats import LabelStats
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.stats.receipt import RowReceipt
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.kinds.base import EncodedCategories
-from sparkdl.data.tabular.stats import TableStats
-from sparkdl.data.text_labels import NOT_A_NUMBER
-from sparkdl.data.vision.masks import Swatch, have_conflicts
 from sparkdl.errors import DataError
-from sparkdl.read.io.columns import to_numeric_array
 from sparkdl.read.io.warnings import get_reader_logger
 
 log = get_reader_logger(__name__)

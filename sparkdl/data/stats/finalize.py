@@ -13,10 +13,16 @@ import pyarrow as pa
 
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Shape
+from sparkdl.columns.encoder import Preparation, TableEncoder
+from sparkdl.columns.identifiers import warn_of_identifiers_in_array
+from sparkdl.columns.kinds.chat import Chat
+from sparkdl.columns.kinds.pretrained import Text
+from sparkdl.columns.labels.indices import LabelMap, find_label_typos, merge_spellings
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.labels.strings import find_missing_labels, is_na_missing
+from sparkdl.columns.warnings import find_suspicious_columns, warn_of_empty_features
 from sparkdl.data.corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
-from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.labels import LabelMap, find_label_typos, merge_spellings
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
@@ -28,12 +34,6 @@ from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.data.stats.label_checks import check_class_labels
 from sparkdl.data.stats.label_stats import LabelSummary
-from sparkdl.data.tabular.encoder import Preparation, TableEncoder
-from sparkdl.data.tabular.identifiers import warn_of_identifiers_in_array
-from sparkdl.data.tabular.kinds.chat import Chat
-from sparkdl.data.tabular.kinds.pretrained import Text
-from sparkdl.data.tabular.warnings import find_suspicious_columns, warn_of_empty_features
-from sparkdl.data.text_labels import find_missing_labels, is_na_missing
 from sparkdl.errors import DataError, TrainingError
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.vision.augment import Augmentation
+from sparkdl.columns.vision.augment import Augmentation
 
 MAX_CHANNELS = 4  # of an image
 MAX_DEVIATIONS = 16  # that a sampled value keeps from the mean, after scaling

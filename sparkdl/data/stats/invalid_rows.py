@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.vision.masks import Swatch
+from sparkdl.columns.vision.masks import Swatch
 from sparkdl.errors import DataError
 
 # An optional input column of ascending values partition * PARTITION_ROWS + row, like monotonically_increasing_id.

@@ -7,8 +7,14 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from sparkdl._base.logs import inform
+from sparkdl.columns.labels.strings import (
+    MAX_NAMED,
+    Evidence,
+    look_like_tag_lists,
+    split_numbers_and_words,
+    weigh_spaces,
+)
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text_labels import MAX_NAMED, Evidence, look_like_tag_lists, split_numbers_and_words, weigh_spaces
 from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ import pyarrow as pa
 
 from sparkdl._base.limits import MAX_CLASSES
 from sparkdl._base.typing import Array
+from sparkdl.columns.labels.formats import FormatEvidence
 from sparkdl.data.corrections import Corrections
-from sparkdl.data.label_formats import FormatEvidence
 from sparkdl.data.shards.hashing import hash_for_validation_split
 
 # Weights are rounded to MANTISSA_BITS and added as integers, so that their sums do not depend on the order.

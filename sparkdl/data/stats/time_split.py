@@ -11,12 +11,12 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.columns.kinds.base import TableColumn
+from sparkdl.columns.kinds.times import DAY, NO_TIME, PLACEHOLDERS, Time
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.data.shards.hashing import mix64
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.times import DAY, NO_TIME, PLACEHOLDERS, Time
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings, trim_and_mask_missing

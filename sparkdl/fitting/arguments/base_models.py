@@ -15,9 +15,9 @@ from sparkdl._base.fields import PretrainedName
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.text.encoders import encoders_to_tensors, find_model_type
 from sparkdl.config import Config
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
-from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
 from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.read.source.base import Source

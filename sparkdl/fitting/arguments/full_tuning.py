@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from sparkdl._base.sources import SettingSource
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.config.settings import get_run_options
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.presets import RECIPES, Preset
 from sparkdl.fitting.arguments.settings import FitSettings

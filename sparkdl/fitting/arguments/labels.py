@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl.api.specs import expect_image_files
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.text.detection import SAMPLE_ROWS
+from sparkdl.columns.vision.values import is_file_struct_type
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.data.spec import SEGMENTATION, TAGGING, DataSpec
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
 from sparkdl.fitting.arguments.function_losses import convert_pixel_loss, is_foreign_loss, resolve_position_loss
 from sparkdl.fitting.guesses.label_detection import detect_task, request_tags

@@ -21,13 +21,13 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.specs import resolve_spec
 from sparkdl.backends import Backend
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.target_statistics import TargetStatistics
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.config.settings import flatten_settings, get_run_options
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec, decode_like_torchvision
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fitting.arguments import full_tuning
 from sparkdl.fitting.arguments.base_models import identify_base_model

@@ -11,10 +11,10 @@ import pyarrow as pa
 from sparkdl._base.limits import MAX_LIST_LENGTH
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Shape
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.data import Categories, DataInfo, Words
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST, holds_history
 from sparkdl.fitting.guesses.profile import ColumnProfile

@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.data.stats.label_checks import MAX_IRREGULAR_CLASSES, are_class_numbers
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.read.io.arrow import is_number

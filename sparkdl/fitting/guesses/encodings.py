@@ -16,13 +16,12 @@ import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform
 from sparkdl._base.sources import SettingSource
-from sparkdl.data import Category, Number, Text, Time
-from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
-from sparkdl.data.tabular.kinds.numeric import ANY_WORD
-from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS
-from sparkdl.data.tabular.string_columns import (
+from sparkdl.columns.decided import Columns
+from sparkdl.columns.identifiers import IDENTIFIER_NAME, holds_integer_categories
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER, Kind
+from sparkdl.columns.kinds.numeric import ANY_WORD
+from sparkdl.columns.kinds.times import DEFAULT_PARTS
+from sparkdl.columns.string_columns import (
     Findings,
     apply_unit,
     check_clocks,
@@ -35,10 +34,11 @@ from sparkdl.data.tabular.string_columns import (
     list_number_warnings,
     may_hold_numbers_or_times,
 )
-from sparkdl.data.tabular.warnings import DATE_NAME
-from sparkdl.data.text.detection import are_titles, detect_text_or_sparse_vector
+from sparkdl.columns.text.detection import are_titles, detect_text_or_sparse_vector
+from sparkdl.columns.warnings import DATE_NAME
+from sparkdl.data import Category, Number, Text, Time
+from sparkdl.data.spec import DataSpec
 from sparkdl.fitting.guesses.allowed import Guesses
-from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.vectors import guess_vectors

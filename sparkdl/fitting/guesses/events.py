@@ -15,15 +15,15 @@ import pyarrow.compute as pc
 from sparkdl._base.logs import inform
 from sparkdl._base.text import format_names
 from sparkdl._base.typing import Array
+from sparkdl.columns.column_types import describe_parsing
+from sparkdl.columns.events.fields import UNIX_TIME, Field, find_zone, flatten_events, match_fields, place_in_zone
+from sparkdl.columns.events.kind import Events, holds_events
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.kinds.categories import Category
+from sparkdl.columns.kinds.numeric import Number
+from sparkdl.columns.kinds.times import Time
+from sparkdl.columns.text.detection import SAMPLE_ROWS
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import describe_parsing
-from sparkdl.data.tabular.event_fields import UNIX_TIME, Field, find_zone, flatten_events, match_fields, place_in_zone
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.categories import Category
-from sparkdl.data.tabular.kinds.events import Events, holds_events
-from sparkdl.data.tabular.kinds.numeric import Number
-from sparkdl.data.tabular.kinds.times import Time
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.arrow import get_logical_type, is_integral_type, is_list, is_number, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings, normalize_string_array

@@ -11,8 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.text import format_names
-from sparkdl.config.sections import DataConfig
-from sparkdl.data.conventions.chats import (
+from sparkdl.columns.conventions.chats import (
     CHAT_NAMES,
     CONTEXT_NAMES,
     HISTORY,
@@ -20,10 +19,11 @@ from sparkdl.data.conventions.chats import (
     SYSTEM_NAMES,
     advise_on_preference_pairs,
 )
+from sparkdl.columns.kinds.chat import holds_messages
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.config.sections import DataConfig
 from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
-from sparkdl.data.tabular.kinds.chat import holds_messages
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.kinds import SHORT_LIST, choose_kind, explain_unusable
 from sparkdl.fitting.guesses.profile import ColumnProfile

@@ -9,9 +9,9 @@ from typing import Any, Literal
 import pyarrow as pa
 
 from sparkdl._base.audio import AUDIO_NAME, AUDIO_SIGNATURE
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.audio import holds_samples
-from sparkdl.data.vision.values import IMAGE_SIGNATURE, MEDIA_NAME, holds_image_files, unwrap_file
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.kinds.audio import holds_samples
+from sparkdl.columns.vision.values import IMAGE_SIGNATURE, MEDIA_NAME, holds_image_files, unwrap_file
 from sparkdl.read.io.arrow import is_spark_image_type, is_text
 from sparkdl.read.io.image_files import find_table_folder
 from sparkdl.read.layouts.named_files import find_named_files

@@ -10,11 +10,11 @@ from functools import partial
 import pyarrow as pa
 
 from sparkdl._base.logs import inform
+from sparkdl.columns.vision.values import is_file_struct_type
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import MULTITASK, DataSpec
-from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.choice import choose
 from sparkdl.fitting.guesses.config import InferredConfig

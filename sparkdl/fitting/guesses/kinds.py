@@ -8,8 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl.columns.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.data.stats.input_profile import is_image_shape
-from sparkdl.data.tabular.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.fitting.guesses.lists import TOKEN_NAME, ListProfile
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
+from sparkdl.columns.labels.base import LabelProfile
+from sparkdl.columns.labels.selection import match_task
+from sparkdl.columns.labels.strings import measure_multi_hot, repeat_items
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
-from sparkdl.data.label_kinds.base import LabelProfile
-from sparkdl.data.label_kinds.selection import match_task
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
-from sparkdl.data.text_labels import measure_multi_hot, repeat_items
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.guesses.files import find_file_content
 from sparkdl.fitting.guesses.lists import profile_lists

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.conventions.word_rows import are_words, list_sentence_names
+from sparkdl.columns.conventions.word_rows import are_words, list_sentence_names
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.label_checks import suggest_other_task
 from sparkdl.fitting.guesses.class_numbers import holds_classes

@@ -8,14 +8,14 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.spec import DataSpec
-from sparkdl.data.text_labels import (
+from sparkdl.columns.labels.strings import (
     COMBINATIONS_PER_TAG,
     Evidence,
     look_like_tag_lists,
     split_numbers_and_words,
     weigh_spaces,
 )
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.look_alikes import are_class_names, check_merged_labels
 from sparkdl.read.io.arrow import is_list, is_ml_vector_type, is_number, is_text

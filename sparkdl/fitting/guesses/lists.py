@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.read.io.arrow import fits_int64, is_number
 
 TOKEN_NAME = re.compile(r"(?i)(.*[_ .])?(input_?ids|token_?ids|tokens)")

@@ -20,8 +20,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.conventions.tagged_words import ENTITY_TAG, NOUN_TAGS
-from sparkdl.data.text_labels import find_label_unit, split_tags
+from sparkdl.columns.conventions.tagged_words import ENTITY_TAG, NOUN_TAGS
+from sparkdl.columns.labels.strings import find_label_unit, split_tags
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.kinds import SHORT_LIST
 from sparkdl.fitting.guesses.lists import MAX_SPREAD, TOKEN_NAME

@@ -10,13 +10,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.kinds.base import Kind, TableColumn
+from sparkdl.columns.kinds.times import DAY, NO_TIME
+from sparkdl.columns.string_columns import CODE, MAX_CODES, choose_unit
+from sparkdl.columns.warnings import DATE_NAME
 from sparkdl.data import Category, Number, Time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.base import Kind, TableColumn
-from sparkdl.data.tabular.kinds.times import DAY, NO_TIME
-from sparkdl.data.tabular.string_columns import CODE, MAX_CODES, choose_unit
-from sparkdl.data.tabular.warnings import DATE_NAME
 from sparkdl.errors import DataError
 from sparkdl.read.io.normalize import trim_and_mask_missing
 from sparkdl.read.io.quantities import count_quantities

@@ -10,11 +10,11 @@ from typing import Any
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.model_files import parse_data_info
+from sparkdl.columns.encoder import TableEncoder
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.tasks.registry import TASKS

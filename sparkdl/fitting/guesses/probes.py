@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.typing import Array
-from sparkdl.data.text_labels import find_label_unit, split_numbers_and_words, standardize_numbers
+from sparkdl.columns.labels.strings import find_label_unit, split_numbers_and_words, standardize_numbers
 from sparkdl.read.io.arrow import is_list, is_number, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings
 from sparkdl.read.io.quantities import remove_unit

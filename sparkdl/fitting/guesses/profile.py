@@ -10,9 +10,7 @@ from typing import Any, Literal
 import pyarrow as pa
 
 from sparkdl._base.typing import Shape
-from sparkdl.data.tabular.string_columns import (
-    Findings,
-)
+from sparkdl.columns.string_columns import Findings
 from sparkdl.fitting.guesses.files import FileContent
 from sparkdl.fitting.guesses.lists import ListProfile
 

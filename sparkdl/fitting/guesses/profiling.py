@@ -13,22 +13,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Shape
+from sparkdl.columns.column_types import infer_column_kind, kind_to_json
+from sparkdl.columns.conventions.chats import parse_chat
+from sparkdl.columns.events.kind import holds_events
+from sparkdl.columns.identifiers import IDENTIFIER_NAME
+from sparkdl.columns.kinds.sparse_vectors import unpack_vectors
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.matrices import measure_value
+from sparkdl.columns.string_columns import MAX_CODES, MIN_CODE_DIGITS, examine_strings
+from sparkdl.columns.text.detection import detect_text_or_sparse_vector
+from sparkdl.columns.text.words import count_words
 from sparkdl.data import Category, DataSpec
-from sparkdl.data.conventions.chats import parse_chat
 from sparkdl.data.ml_attributes import get_attributes_by_type
 from sparkdl.data.stats.input_profile import has_rare_pixels
-from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
-from sparkdl.data.tabular.kinds.events import holds_events
-from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.tabular.string_columns import (
-    MAX_CODES,
-    MIN_CODE_DIGITS,
-    examine_strings,
-)
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
-from sparkdl.data.text.words import count_words
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
 from sparkdl.fitting.guesses.encodings import choose_examined_unit, guess_kind
@@ -38,7 +35,6 @@ from sparkdl.fitting.guesses.misread import look_like_dates
 from sparkdl.fitting.guesses.profile import KEY_NAME, ColumnProfile
 from sparkdl.fitting.guesses.vectors import describe_word_vectors
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
-from sparkdl.read.io.columns import measure_value
 from sparkdl.read.io.normalize import decode_arrow_encodings
 
 MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero

@@ -9,18 +9,18 @@ from functools import cache, partial
 import pyarrow as pa
 
 from sparkdl.api.registries import IMAGE_RULES
+from sparkdl.columns.column_types import infer_column_kind
+from sparkdl.columns.decided import Columns
+from sparkdl.columns.identifiers import declare_integer_categories
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.labels.strings import find_label_unit
+from sparkdl.columns.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data import DataInfo, Number
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import infer_column_kind
-from sparkdl.data.tabular.identifiers import declare_integer_categories
-from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
-from sparkdl.data.text_labels import find_label_unit
 from sparkdl.fitting.guesses import encodings
 from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK, Guesses
 from sparkdl.fitting.guesses.arrays import describe_lists
-from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.events import infer_event_fields
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.profiling import may_hold_codes, profile_column

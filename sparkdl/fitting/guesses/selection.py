@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl.columns.labels.base import LabelKind
+from sparkdl.columns.labels.selection import KINDS_BY_TASK
 from sparkdl.config.choices import DEFAULT
-from sparkdl.data.label_kinds.base import LabelKind
-from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
 from sparkdl.data.spec import SCALING, DataSpec
 from sparkdl.nn.zoo.families import TABLE_NETWORKS, get_image_side
 from sparkdl.tasks import Task

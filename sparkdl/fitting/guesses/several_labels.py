@@ -11,11 +11,11 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.typing import Label
-from sparkdl.data.label_kinds.mixed import list_missing_classes, merge_classes
-from sparkdl.data.labels import merge_spellings
+from sparkdl.columns.labels.indices import merge_spellings
+from sparkdl.columns.labels.mixed import list_missing_classes, merge_classes
+from sparkdl.columns.text.detection import SAMPLE_ROWS
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.label_checks import check_class_labels
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.threshold import find_evident_positive
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.label_reading import infer_label_task

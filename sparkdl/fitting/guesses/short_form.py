@@ -16,12 +16,12 @@ from sparkdl._base.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl._base.text import format_names, match_name
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.specs import list_names, merge_keywords, resolve_spec
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.text.encoders import choose_model_task
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.schema import advise_on_header
 from sparkdl.data.spec import TARGETS, DataSpec
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.function_losses import is_foreign_loss
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_component

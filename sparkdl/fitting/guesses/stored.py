@@ -10,10 +10,10 @@ from sparkdl._base.omissions import apply_defaults
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.model import TrainedModel, load
+from sparkdl.columns.kinds.pretrained import select_pretrained
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import CheckpointConfig, DataConfig
 from sparkdl.config.settings import flatten_settings
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.fitting.arguments.presets import PRETRAINED, RECIPES, map_layer_types_to_config_keys

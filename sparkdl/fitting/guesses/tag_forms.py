@@ -7,17 +7,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.conventions.tagged_words import (
-    are_entity_tags,
-    are_word_tags,
-    read_spans,
-    read_tags,
-    read_words,
-)
-from sparkdl.data.conventions.word_rows import are_words, find_sentence_column
-from sparkdl.data.conventions.written import parse_written
-from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.text_labels import repeat_items
+from sparkdl.columns.conventions.tagged_words import are_entity_tags, are_word_tags, read_spans, read_tags, read_words
+from sparkdl.columns.conventions.word_rows import are_words, find_sentence_column
+from sparkdl.columns.conventions.written import parse_written
+from sparkdl.columns.kinds.tensors import unnest
+from sparkdl.columns.labels.strings import repeat_items
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS

@@ -8,15 +8,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.data.conventions.tagged_words import are_entity_tags
+from sparkdl.columns.conventions.tagged_words import are_entity_tags
+from sparkdl.columns.labels.strings import choose_separator, collect_tags, measure_multi_hot, repeat_items, weigh_spaces
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text_labels import (
-    choose_separator,
-    collect_tags,
-    measure_multi_hot,
-    repeat_items,
-    weigh_spaces,
-)
 from sparkdl.errors import DataError
 from sparkdl.nn import Loss
 from sparkdl.read.io.arrow import is_list, is_text

@@ -10,12 +10,12 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.logs import inform, question
+from sparkdl.columns.kinds.sparse_vectors import unpack_vectors
+from sparkdl.columns.text.detection import detect_text_or_sparse_vector
+from sparkdl.columns.text.vector_numbers import find_numbers
 from sparkdl.data import SparseVector
 from sparkdl.data.ml_attributes import MAX_ENTRIES
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
-from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.fitting.guesses.allowed import Guesses
 
 log = logging.getLogger(__name__)

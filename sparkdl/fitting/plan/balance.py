@@ -5,7 +5,7 @@ A fit is not balanced on a device, or if it has batch normalization, a fine-tune
 
 from __future__ import annotations
 
-from sparkdl.data.vision.augmenter import find_tuned_images
+from sparkdl.columns.vision.augmenter import find_tuned_images
 from sparkdl.nn import BatchNorm
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.strategies import Strategy

@@ -16,7 +16,7 @@ import numpy as np
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.typing import Array
 from sparkdl.backends import Shards
-from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.fitting.recipes.inputs import choose_input_recipe
 from sparkdl.fitting.shards.dataset import Dataset
 from sparkdl.fitting.shards.sample import read_weighted_rows

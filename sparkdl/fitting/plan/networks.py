@@ -7,9 +7,9 @@ from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
 from sparkdl._base.inputs import Input, Inputs
+from sparkdl.columns.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.config.choices import MODULE_FACTORY_RULE
 from sparkdl.data import DataInfo
-from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.recipes.inputs import choose_input_recipe
 from sparkdl.nn import (

@@ -22,6 +22,10 @@ from sparkdl.api.filesystem import resolve_read_path
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.model_files import parse_data_info
 from sparkdl.backends import Backend
+from sparkdl.columns.encoder import Preparation, TableEncoder
+from sparkdl.columns.labels.indices import LabelMap
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.text.encoders import restore_encoders
 from sparkdl.config.settings import (
     RUN,
     RunOptions,
@@ -31,13 +35,9 @@ from sparkdl.config.settings import (
     get_run_options,
 )
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.reading import ReadingOptions
 from sparkdl.data.spec import SCALING, DataSpec, inherit_category_options
-from sparkdl.data.tabular.encoder import Preparation, TableEncoder
-from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.fitting.arguments.presets import SAVED_SIZES
 from sparkdl.fitting.defaults.resuming import build_record, find_stored_values

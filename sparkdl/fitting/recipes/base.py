@@ -9,9 +9,9 @@ from typing import Any, ClassVar, Literal, NamedTuple
 
 from sparkdl._base.sources import Decision, SettingSource
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError

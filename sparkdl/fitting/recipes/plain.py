@@ -9,11 +9,11 @@ from typing import Any
 from sparkdl._base.sources import Decision, SettingSource
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.text.encoders import list_finetuned_encoders
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec, set_default_category_count
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.fitting.defaults import networks, scaling
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints

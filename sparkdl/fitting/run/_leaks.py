@@ -11,10 +11,10 @@ import math
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.value_types import build_record_dtype
 from sparkdl.data import DataInfo
 from sparkdl.data.shards.hashing import hash_rows
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.fitting.shards.sample import Rows
 from sparkdl.tasks import Task
 

@@ -11,7 +11,7 @@ from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
-from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.fitting.shards.sample import MAX_VALUES, MIN_ROWS, count_scorable_rows, read_weighted_rows
 from sparkdl.tasks.multilabel import THRESHOLD
 

@@ -12,11 +12,11 @@ from typing import Any, Self
 from sparkdl._base.counting import DISPLAY, use_value
 from sparkdl._base.logs import inform
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell, show_temporarily
 from sparkdl.dashboard.collector import Collector
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.defaults.resolved import MAX_VALUE_CHARS, format_rows
 from sparkdl.errors import SparkdlError
 from sparkdl.fitting.plan.training_plan import FitPlan

@@ -19,10 +19,10 @@ from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import retain_arrays
+from sparkdl.columns.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
-from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import TrainingError
 from sparkdl.fitting.arguments.torch.lightning import count_last_epoch
 from sparkdl.fitting.arguments.torch.splitting import separate_rows

@@ -16,11 +16,11 @@ from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.backends import Backend, Shards
+from sparkdl.columns.text.detection import MIN_SPARSE_SIZE
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.input_profile import is_image_shape, measure_inputs
 from sparkdl.data.stats.quantiles import resample_by_weight
-from sparkdl.data.text.detection import MIN_SPARSE_SIZE
 from sparkdl.fitting.shards.sample import read_spaced_rows
 
 log = logging.getLogger(__name__)

@@ -28,10 +28,20 @@ from sparkdl.api.specs import expect_image_files
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.backends.gpus import find_gpus
+from sparkdl.columns.decided import Columns
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.text.encoders import (
+    add_pixel_ranges,
+    load_encoders,
+    set_column_precision,
+    set_encoder_device,
+    set_encoder_precision,
+    set_frozen_column_device,
+)
 from sparkdl.comm import TransportOptions
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import Placement
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.time_split import (
@@ -41,21 +51,11 @@ from sparkdl.data.stats.time_split import (
     count_times,
     list_counted_columns,
 )
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.encoders import (
-    add_pixel_ranges,
-    load_encoders,
-    set_column_precision,
-    set_encoder_device,
-    set_encoder_precision,
-    set_frozen_column_device,
-)
 from sparkdl.fitting.arguments.labels import resolve_multilabel_target
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.resuming import describe_given
-from sparkdl.fitting.guesses.columns import Columns
 from sparkdl.fitting.guesses.encodings import INFERRED
 from sparkdl.fitting.guesses.events import infer_event_zones
 from sparkdl.fitting.guesses.reading import infer_columns, infer_label_unit

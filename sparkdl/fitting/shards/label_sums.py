@@ -9,11 +9,11 @@ from functools import partial
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
+from sparkdl.columns.target_statistics import TargetStatistics
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.info import encode_keys, get_statistics, replace_statistics
 from sparkdl.data.shards.shard import Shard
 from sparkdl.data.stats.cell_sums import NO_LIMIT, CellSums, measure_cell
-from sparkdl.data.tabular.target_statistics import TargetStatistics
 
 FAN_IN = 4  # partial sums that the driver or a task receives
 BATCH_VALUES = 1 << 20

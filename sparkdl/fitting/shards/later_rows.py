@@ -12,8 +12,8 @@ from dataclasses import replace
 import numpy as np
 
 from sparkdl.backends.base import Backend, Shards
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.times import TimeFeatureEncoder
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.shards.sample import read_first_rows
 from sparkdl.fitting.shards.target_statistics import count_unfilled_inputs

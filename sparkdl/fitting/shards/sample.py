@@ -16,11 +16,11 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
+from sparkdl.columns.text.values import SIZE
+from sparkdl.columns.value_types import build_record_dtype
 from sparkdl.data import DataInfo, PaddedTensor, ShardHandle, Tensor
 from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.text.values import SIZE
 from sparkdl.nn import Model
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.layers.encoders import estimate_layer_costs

@@ -14,13 +14,13 @@ import pyarrow as pa
 from sparkdl._base.logs import inform, question
 from sparkdl.api.sources import materialize_shards
 from sparkdl.backends.base import Backend, Shards
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.target_statistics import TargetStatistics
+from sparkdl.columns.vocabulary import FIRST, Vocabulary
 from sparkdl.data import DataInfo
 from sparkdl.data.info import replace_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.cell_sums import MAX_INDEX, NO_LIMIT
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.target_statistics import TargetStatistics
-from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.defaults.columns import is_large_table
 from sparkdl.fitting.plan.resume import StartingPoint

@@ -13,14 +13,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.entries import expand_vectors
+from sparkdl.columns.records import columns_to_structured_array
+from sparkdl.columns.vocabulary import MAX_VALUES, ValueCounts
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.entries import expand_vectors
-from sparkdl.data.tabular.records import columns_to_structured_array
-from sparkdl.data.tabular.vocabulary import MAX_VALUES, ValueCounts
 from sparkdl.read.spark.columns import prepare_arrow_transfer
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import get_default_parallelism

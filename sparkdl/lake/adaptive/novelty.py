@@ -8,10 +8,10 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.labels.strings import split_tags
+from sparkdl.columns.labels.tags import list_separators
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
-from sparkdl.data.tags import list_separators
-from sparkdl.data.text_labels import split_tags
 from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
 from sparkdl.read.io.normalize import normalize_string
 

@@ -17,8 +17,8 @@ from sparkdl._base.inputs import Inputs
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.text.encoders import list_finetuned_encoders, list_pretrained_features
 from sparkdl.config.load import convert_argument_to_config
-from sparkdl.data.text.encoders import list_finetuned_encoders, list_pretrained_features
 from sparkdl.fitting.defaults import networks
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.large_batch import BAGS

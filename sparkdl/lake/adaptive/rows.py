@@ -11,8 +11,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql.types import AtomicType, BinaryType, NullType, UserDefinedType
 
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.text.encoders import list_pretrained_features
 from sparkdl.config import Config
-from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.lake.adaptive.rehearsal import reads_signals
 from sparkdl.lake.adaptive.update import can_mix, has_own_length
 from sparkdl.lake.partitions.rows import collect_together, sample_partitions

@@ -18,8 +18,8 @@ import numpy as np
 from sparkdl._base.logs import inform, question
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.text.encoders import EncoderLoadError
 from sparkdl.config import Config
-from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.lake.adaptive.categories import CategoryHistory

@@ -20,10 +20,10 @@ from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
+from sparkdl.columns.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.config import Config
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.info import get_statistics, replace_statistics
-from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.lake.adaptive.mixture import widen

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
+from sparkdl.columns.encoder import TableEncoder, match_training_types
+from sparkdl.columns.kinds.base import TableColumn
+from sparkdl.columns.kinds.times import NO_TIME
+from sparkdl.columns.records import columns_to_structured_array
 from sparkdl.data import Category, DataInfo, Number, Time
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.encoder import TableEncoder, match_training_types
-from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.times import NO_TIME
-from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram
 from sparkdl.read.io.arrow import is_number
 from sparkdl.read.io.values import DECIMAL_COMMA, DECIMAL_POINT

@@ -16,7 +16,7 @@ import sparkdl
 from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.text.encoders import encoders_to_tensors
+from sparkdl.columns.text.encoders import encoders_to_tensors
 from sparkdl.nn.codec import encode
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.storage.files import Files, list_folder

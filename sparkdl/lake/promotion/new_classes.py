@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.api.model import TrainedModel
-from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.tasks.groups import Frame
 from sparkdl.train import Metric

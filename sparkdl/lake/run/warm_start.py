@@ -16,13 +16,13 @@ from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.model_files import parse_data_info
+from sparkdl.columns.text.encoders import EncoderLoadError
 from sparkdl.config import Config
 from sparkdl.config.load import to_full_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.config.stored import complete_stored_config, drop_device_keys, to_stored_form
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
-from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.fitting.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.fitting.plan.resume import CheckpointPlan

@@ -15,17 +15,17 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl.columns.kinds.base import Kind
+from sparkdl.columns.labels.strings import find_label_unit
+from sparkdl.columns.string_columns import LEVELS, choose_unit, is_formatted
+from sparkdl.columns.text.detection import detect_text_or_sparse_vector
+from sparkdl.columns.vision.values import IMAGE_NAME
+from sparkdl.columns.vocabulary import ValueCounts
 from sparkdl.data import Audio, Image, Number, Text
 from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.quantiles import RowSample
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.string_columns import LEVELS, choose_unit, is_formatted
-from sparkdl.data.tabular.vocabulary import ValueCounts
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
-from sparkdl.data.text_labels import find_label_unit
-from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.fitting.guesses.events import infer_event_fields
 from sparkdl.fitting.guesses.reading import guess_columns
 from sparkdl.lake.sources.expressions import row_hash, separate_copies

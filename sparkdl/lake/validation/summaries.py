@@ -15,10 +15,10 @@ import pyarrow.compute as pc
 
 from sparkdl._base.images import open_reduced_image
 from sparkdl._base.typing import Array
-from sparkdl.data.tabular.column_types import kind_from_json
-from sparkdl.data.tabular.kept_events import select_events
-from sparkdl.data.vision.decode import spark_image_to_array
-from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value
+from sparkdl.columns.column_types import kind_from_json
+from sparkdl.columns.events.kept import select_events
+from sparkdl.columns.vision.decode import spark_image_to_array
+from sparkdl.columns.vision.values import IMAGE_SIGNATURE, load_image_value
 from sparkdl.read.io.arrow import is_list, is_number, is_text
 from sparkdl.read.io.normalize import measure_lists
 

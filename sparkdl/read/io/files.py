@@ -21,13 +21,13 @@ from pyarrow import fs
 from sparkdl._base.credentials import redact
 from sparkdl._base.limits import explain_memory_error
 from sparkdl._base.text import format_suggestion
-from sparkdl.data.conventions.tag_names import add_tag_names
-from sparkdl.data.conventions.word_rows import list_sentence_names
+from sparkdl.columns.conventions.tag_names import add_tag_names
+from sparkdl.columns.conventions.word_rows import list_sentence_names
+from sparkdl.columns.vision.values import IMAGE_NAME
 from sparkdl.data.info import DataInfo
 from sparkdl.data.ml_attributes import METADATA_KEY, add_footer_metadata, compare_ml_attributes
 from sparkdl.data.schema import advise_on_header, require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.read.io import decoding, image_files
 from sparkdl.read.io import options as reader_options

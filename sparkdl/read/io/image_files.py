@@ -9,11 +9,11 @@ from functools import lru_cache
 
 import pyarrow as pa
 
+from sparkdl.columns.kinds.audio import Audio
+from sparkdl.columns.kinds.pretrained import Image
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.data.info import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.audio import Audio
-from sparkdl.data.tabular.kinds.pretrained import Image
 from sparkdl.errors import SparkdlError
 from sparkdl.read.layouts.named_files import NamedFiles, locate_files
 from sparkdl.storage.files import to_local_path

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.conventions.chats import is_message
-from sparkdl.data.conventions.tagged_words import read_spans
+from sparkdl.columns.conventions.chats import is_message
+from sparkdl.columns.conventions.tagged_words import read_spans
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.arrow import VECTOR_FIELDS
 from sparkdl.read.io.python_times import unify_time_columns

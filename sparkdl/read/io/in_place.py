@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.read.io.arrow import is_list, is_number
 from sparkdl.read.io.copies import build_loss_error
 from sparkdl.read.io.decoding import TextFileLayout, TextParserState

@@ -17,12 +17,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import Role
+from sparkdl.columns.labels.selection import get_label_kind
+from sparkdl.columns.labels.strings import standardize_numbers
 from sparkdl.data.info import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import Role
-from sparkdl.data.text_labels import standardize_numbers
 from sparkdl.errors import DataError
 from sparkdl.read.io import values as formats
 from sparkdl.read.io.arrow import find_common_type

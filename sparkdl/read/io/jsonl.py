@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import json as arrow_json
 
-from sparkdl.data.conventions.chats import is_message
+from sparkdl.columns.conventions.chats import is_message
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import map_leaf_types
 from sparkdl.read.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines, has_match

@@ -18,12 +18,12 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.device_jobs import is_in_task
+from sparkdl.columns.events.fields import flatten_events, match_fields
+from sparkdl.columns.kinds.base import TableColumn
+from sparkdl.columns.records import is_lenient
+from sparkdl.columns.string_columns import MAX_FREQUENT_WORDS, MAX_WORD_SHARE
 from sparkdl.data.info import DataInfo
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.event_fields import flatten_events, match_fields
-from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.records import is_lenient
-from sparkdl.data.tabular.string_columns import MAX_FREQUENT_WORDS, MAX_WORD_SHARE
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings, trim_and_mask_missing

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from sparkdl.data.conventions.tagged_words import ENTITY_TAG, are_entity_tags, are_word_tags
-from sparkdl.data.conventions.word_rows import MIN_SENTENCE_WORDS, are_words
+from sparkdl.columns.conventions.tagged_words import ENTITY_TAG, are_entity_tags, are_word_tags
+from sparkdl.columns.conventions.word_rows import MIN_SENTENCE_WORDS, are_words
 from sparkdl.errors import DataError
 from sparkdl.read.io.decoding import TextFileLayout, TextParserState, count_lines, find_offset_after_lines
 

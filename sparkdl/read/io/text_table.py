@@ -19,12 +19,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.logs import inform, question
-from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
+from sparkdl.columns.conventions.word_rows import find_sentence_column, group_words
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.kinds.base import Role
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.data.info import DataInfo
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.base import Role
 from sparkdl.errors import DataError
 from sparkdl.read.io._excel import CellTypes
 from sparkdl.read.io._signatures import build_format_error, is_binary, recognize_format

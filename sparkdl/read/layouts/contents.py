@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 from sparkdl._base.audio import AUDIO_NAME
-from sparkdl.data.vision.values import IMAGE_NAME, MEDIA_NAME
+from sparkdl.columns.vision.values import IMAGE_NAME, MEDIA_NAME
 from sparkdl.read.io.decoding import find_encoding
 from sparkdl.read.io.options import NEVER_DATA
 from sparkdl.storage.location import Location

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from sparkdl._base.credentials import redact
-from sparkdl.data.vision.values import load_image_value
+from sparkdl.columns.vision.values import load_image_value
 from sparkdl.errors import DataError
 from sparkdl.read.layouts._masks import find_masks
 from sparkdl.read.layouts.contents import FILE_NAMES, IMAGES, MEDIA, TEXTS, get_stem

@@ -17,7 +17,7 @@ from pyarrow import fs
 
 from sparkdl._base.audio import AUDIO_NAME
 from sparkdl._base.credentials import redact
-from sparkdl.data.vision.values import IMAGE_NAME, MEDIA_NAME
+from sparkdl.columns.vision.values import IMAGE_NAME, MEDIA_NAME
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.read.layouts.contents import get_stem
 from sparkdl.read.layouts.words import find_split, names_images, names_masks

@@ -13,14 +13,14 @@ import pyarrow as pa
 
 from sparkdl._base.counting import RowCounter
 from sparkdl._base.stopping import StopRequest
+from sparkdl.columns.labels.formats import get_label_format
+from sparkdl.columns.text.detection import SAMPLE_ROWS
 from sparkdl.data.corrections import Corrections
 from sparkdl.data.info import DataInfo
-from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import check_ml_attributes, record_ml_attributes
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.read.io.options import SavedReaderSettings
 from sparkdl.read.io.sentences import TagRequest
 

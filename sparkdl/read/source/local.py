@@ -16,13 +16,13 @@ import pyarrow.compute as pc
 from sparkdl._base.counting import RowCounter
 from sparkdl._base.resources import available_cpus, is_cluster_driver, list_local_dirs
 from sparkdl._base.stopping import StopRequest, use_stop_request
-from sparkdl.data.conventions.word_rows import list_sentence_names
+from sparkdl.columns.conventions.word_rows import list_sentence_names
+from sparkdl.columns.text.detection import MIN_PRESENT, SAMPLE_ROWS
 from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.detection import MIN_PRESENT, SAMPLE_ROWS
 from sparkdl.read.io.arrow import is_list
 from sparkdl.read.io.files import FileDataset, open_file_dataset
 from sparkdl.read.io.in_memory import to_arrow_table

@@ -8,11 +8,11 @@ from functools import partial
 
 import pyarrow as pa
 
+from sparkdl.columns.kinds.sparse_vectors import SparseVector
+from sparkdl.columns.string_columns import Findings, examine_batches
+from sparkdl.columns.text.detection import MIN_PRESENT, MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.ml_attributes import count_declared_entries
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
-from sparkdl.data.tabular.string_columns import Findings, examine_batches
-from sparkdl.data.text.detection import MIN_PRESENT, MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.read.io.arrow import get_logical_type, is_ml_vector_type
 from sparkdl.read.io.in_memory import convert_vectors
 from sparkdl.read.io.normalize import trim_and_mask_missing

@@ -17,6 +17,9 @@ from pyspark.sql import types as T
 from sparkdl._base.counting import RowCounter
 from sparkdl._base.stopping import StopRequest
 from sparkdl._base.versions import to_arrow_schema
+from sparkdl.columns.kinds.pretrained import select_pretrained
+from sparkdl.columns.text.detection import MIN_PRESENT, SAMPLE_ROWS
+from sparkdl.columns.text.encoders import drop_unread_weights
 from sparkdl.data.info import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.schema import RowStorageSpec, require_columns_exactly_once
@@ -25,9 +28,6 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.spark import parallelism
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.text.detection import MIN_PRESENT, SAMPLE_ROWS
-from sparkdl.data.text.encoders import drop_unread_weights
 from sparkdl.read.io.options import SavedReaderSettings
 from sparkdl.read.io.sentences import TagRequest
 from sparkdl.read.names import match_batch, select_sources

@@ -17,9 +17,9 @@ from pyspark.sql import types as T
 
 from sparkdl._base.credentials import redact
 from sparkdl._base.versions import create_dataframe
+from sparkdl.columns.vision.values import MEDIA_NAME
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.vision.values import MEDIA_NAME
 from sparkdl.errors import DataError
 from sparkdl.read.io import image_files
 from sparkdl.read.io.decoding import decode_document

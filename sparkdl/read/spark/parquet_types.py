@@ -26,7 +26,7 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.logs import inform
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.versions import from_arrow_type
-from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
+from sparkdl.columns.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.read.io.arrow import get_logical_type, is_list, to_spark_compatible_type
 from sparkdl.read.io.copies import build_loss_error

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
-from sparkdl.data.text.detection import MIN_PRESENT, SAMPLE_ROWS
+from sparkdl.columns.text.detection import MIN_PRESENT, SAMPLE_ROWS
 from sparkdl.read.spark.columns import quote_name, select_numbered
 from sparkdl.read.spark.input_plan import InputPlan
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error

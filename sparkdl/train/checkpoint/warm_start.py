@@ -13,9 +13,9 @@ import numpy as np
 
 from sparkdl._base.logs import inform
 from sparkdl._base.typing import Array
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.labels.mixed import list_output_widths
 from sparkdl.data import DataInfo
-from sparkdl.data.label_kinds.mixed import list_output_widths
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.nn.layers.tabular import NUMBERS

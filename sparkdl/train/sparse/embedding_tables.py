@@ -12,10 +12,10 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.frequencies import estimate_distinct_values
+from sparkdl.columns.vocabulary import FIRST
 from sparkdl.data import DataInfo
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.frequencies import estimate_distinct_values
-from sparkdl.data.tabular.vocabulary import FIRST
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import Model
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups, find_sparse_tables

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.category_dropout import CategoryDropout
 from sparkdl.data.info import find_ordering_time, get_statistics
-from sparkdl.data.tabular.category_dropout import CategoryDropout
 from sparkdl.nn import Ctx, Loss
 from sparkdl.nn.model import Objective
 from sparkdl.nn.row_sample import RowSample

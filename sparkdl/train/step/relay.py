@@ -14,12 +14,12 @@ from typing import cast
 import numpy as np
 
 from sparkdl._base.typing import Array
+from sparkdl.columns.encoder import TableEncoder
+from sparkdl.columns.text.lengths import RowLengths, count_tokens
+from sparkdl.columns.value_types import build_record_dtype
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.shards.pack import concat_batches
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
-from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.text.lengths import RowLengths, count_tokens
 from sparkdl.train.config import FitSpec
 from sparkdl.train.step.gradient import ShardWorker
 

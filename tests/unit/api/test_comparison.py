@@ -14,8 +14,8 @@ from sklearn import metrics
 import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.dashboard.page import extract_embedded_report_data
-from sparkdl.data.labels import LabelMap
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks.label_reader import LabelReader
 from tests.support.browser import opened

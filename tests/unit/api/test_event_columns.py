@@ -13,10 +13,10 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl._base.inputs import Input
+from sparkdl.columns.events.encoder import list_event_encoders
+from sparkdl.columns.events.kind import holds_events
 from sparkdl.data import DataInfo, Events
 from sparkdl.data.info import find_ordering_time
-from sparkdl.data.tabular.event_encoder import list_event_encoders
-from sparkdl.data.tabular.kinds.events import holds_events
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.upgrade import upgrade
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging

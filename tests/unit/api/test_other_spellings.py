@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.columns.vocabulary import Vocabulary
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import DataError
 from sparkdl.read.io.quantities import find_unit, remove_unit
 from sparkdl.read.io.scored_inputs import select_similar

@@ -12,7 +12,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl.data.vision.masks import decode_mask
+from sparkdl.columns.vision.masks import decode_mask
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import distill

@@ -10,8 +10,8 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim, pretrained, tuning
+from sparkdl.columns.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.data import Category, DataInfo, Image, Text
-from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.storage.upgrade import upgrade
 from sparkdl.strategies import AllReduce, ModelAveraging, ModelParallel, ParameterServer

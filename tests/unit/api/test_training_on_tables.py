@@ -13,8 +13,8 @@ import pytest
 import sparkdl
 from sparkdl import CheckpointPlan, DataSpec, Training
 from sparkdl.apps.tabular.preset import TabularModelPreset
+from sparkdl.columns.encoder import TableEncoder
 from sparkdl.data import Category, Number
-from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import MSE, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import ZOO

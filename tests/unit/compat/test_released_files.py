@@ -136,7 +136,7 @@ def test_retraining_continues_from_the_production_version(release, tmp_path, spa
 @pytest.fixture
 def recorded_holdout(release, monkeypatch):
     """Choose, order and clip the rows as the release did, so that the next version equals the recorded one."""
-    monkeypatch.setattr("sparkdl.data.tabular.kinds.numeric.NumberFeatureEncoder.extend", lambda self, stats: self)
+    monkeypatch.setattr("sparkdl.columns.kinds.numeric.NumberFeatureEncoder.extend", lambda self, stats: self)
     if release in SINCE_0_10:
         return
 

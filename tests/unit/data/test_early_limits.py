@@ -13,10 +13,10 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl._base import limits
+from sparkdl.columns import vocabulary
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.data import Category
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.tabular import vocabulary
 from sparkdl.errors import DataError
 from sparkdl.read.io import decoding
 from sparkdl.read.io.text_table import CsvJsonReader, FileSplit

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data.labels import LabelMap, find_label_typos
+from sparkdl.columns.labels.indices import LabelMap, find_label_typos
 from sparkdl.errors import DataError
 
 BIG = 2**53 + 1  # no float64 equals it

@@ -13,9 +13,9 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.__main__ import main
+from sparkdl.columns.conventions.tagged_words import read_tagged_words
+from sparkdl.columns.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data import DataFiles
-from sparkdl.data.conventions.tagged_words import read_tagged_words
-from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.read.io.files import open_file_dataset
 from tests.support.pretrained import GOLDEN

@@ -12,9 +12,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from sparkdl import DataSpec, Training, data, nn, optim  # noqa: E402
+from sparkdl.columns.vision.augment import Augmentation  # noqa: E402
 from sparkdl.data.info import get_statistics  # noqa: E402
 from sparkdl.data.shards.local import write_local_shards  # noqa: E402
-from sparkdl.data.vision.augment import Augmentation  # noqa: E402
 from sparkdl.device.feed import Feed  # noqa: E402
 from sparkdl.device.passes import Pass, to_numpy, upload, upload_arrays  # noqa: E402
 from sparkdl.fitting.arguments.request import resolve_arguments  # noqa: E402

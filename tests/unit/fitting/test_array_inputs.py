@@ -14,10 +14,10 @@ from PIL import Image
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.apps.images.invariance import choose_augmentations
+from sparkdl.columns.padding import pad_lists
 from sparkdl.data import DataInfo, Flip, RandomCrop
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import ConfigError
-from sparkdl.read.io.padding import pad_lists
 from sparkdl.tuning import ensemble
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -15,10 +15,10 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
+from sparkdl.columns.kinds.base import TableColumn
+from sparkdl.columns.kinds.numeric import NumberFeatureEncoder
+from sparkdl.columns.text.detection import detect_text_or_sparse_vector
 from sparkdl.data import Category, DataFiles, Number, Text, Time
-from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.numeric import NumberFeatureEncoder
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.arguments.request import resolve_arguments
 from sparkdl.fitting.arguments.settings import FitSettings

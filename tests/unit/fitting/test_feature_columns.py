@@ -12,9 +12,9 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.columns.vision.ranges import choose_pixel_range
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import Category, DataSpec, Text, Time
-from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.inference import infer_config
 from sparkdl.fitting.guesses.selection import Selection

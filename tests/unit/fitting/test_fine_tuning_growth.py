@@ -12,8 +12,8 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.columns.kinds import numeric
 from sparkdl.data import DataInfo, Number
-from sparkdl.data.tabular.kinds import numeric
 from sparkdl.lake.run.threshold import ThresholdHeir
 from tests.support.lakes import Nights
 from tests.support.mixed_labels import LABELS, SMALL, draw_rows, fit_quickly

@@ -18,9 +18,9 @@ import sparkdl
 from sparkdl import DataSpec, TrainedModel, Training, nn, optim
 from sparkdl._base import limits
 from sparkdl.cli import job
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.config import from_dict, load
 from sparkdl.data import Category, Number
-from sparkdl.data.labels import LabelMap
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage import records
 from sparkdl.strategies import AllReduce

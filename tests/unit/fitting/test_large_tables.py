@@ -16,10 +16,10 @@ from sparkdl import Callback, DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.apps.tabular import _statistic_groups
 from sparkdl.apps.tabular import defaults as tabular
+from sparkdl.columns.category_dropout import CategoryDropout
+from sparkdl.columns.target_statistics import COUNT_SCALE
 from sparkdl.data import Number, ShardReader, Time
 from sparkdl.data.info import get_statistics
-from sparkdl.data.tabular.category_dropout import CategoryDropout
-from sparkdl.data.tabular.target_statistics import COUNT_SCALE
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import resolve_arguments
 from sparkdl.fitting.arguments.settings import FitSettings
@@ -265,7 +265,7 @@ def test_explanations_credit_the_time(model):
 
 def test_the_choice_and_the_sums_do_not_depend_on_the_workers_or_the_jobs(model, monkeypatch):
     monkeypatch.setattr("sparkdl.fitting.shards.label_sums.JOB_VALUES", 70_000)
-    monkeypatch.setattr(sparkdl.data.tabular.target_statistics, "TABLE_CHUNK", 100)
+    monkeypatch.setattr(sparkdl.columns.target_statistics, "TABLE_CHUNK", 100)
     other = fit_inputs(ROWS[::-1], workers=3)
     np.testing.assert_array_equal(encode(other, NEW), encode(model, NEW))
     assert get_statistics(other.data).to_json() == get_statistics(model.data).to_json()

@@ -17,12 +17,12 @@ import sparkdl
 from sparkdl import DataSpec, EarlyStopping, nn
 from sparkdl._base.versions import create_dataframe
 from sparkdl.api.sources import materialize_shards
+from sparkdl.columns.labels.indices import find_label_typos
+from sparkdl.columns.labels.strings import look_like_tag_lists
 from sparkdl.config import from_dict
-from sparkdl.data.labels import find_label_typos
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import labeled_batch_to_arrays
 from sparkdl.data.shards.shard import Shard
-from sparkdl.data.text_labels import look_like_tag_lists
 from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.labels import infer_task
 from sparkdl.lake import retrain

@@ -8,8 +8,8 @@ import pytest
 
 import sparkdl
 from sparkdl import Callback, DataSpec, Training, config, nn, optim, tuning
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data import DataInfo, Flip
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.stats.input_profile import measure_inputs
 from sparkdl.fitting.arguments.settings import FitSettings

@@ -13,12 +13,12 @@ import pytest
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.apps.forecasting.task import Forecasting
+from sparkdl.columns.events.encoder import MARGIN, Scaling
 from sparkdl.config import from_dict, to_dict
 from sparkdl.data import Categories, Category, Number, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import METADATA_KEY
 from sparkdl.data.stats.quantiles import hide_rare_numbers
-from sparkdl.data.tabular.event_encoder import MARGIN, Scaling
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.ml import NeuralNetworkRegressor
 from sparkdl.tracking.mlflow_model import package_model

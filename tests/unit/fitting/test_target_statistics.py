@@ -13,10 +13,10 @@ import pytest
 import sparkdl
 from sparkdl import Callback, DataSpec
 from sparkdl.api.sources import materialize_shards
+from sparkdl.columns.target_statistics import COUNT_SCALE, SMOOTHING
 from sparkdl.data import Category, ShardReader
 from sparkdl.data.info import get_statistics
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT
-from sparkdl.data.tabular.target_statistics import COUNT_SCALE, SMOOTHING
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import resolve_arguments
 from sparkdl.fitting.arguments.settings import FitSettings

@@ -15,12 +15,12 @@ import sparkdl
 from sparkdl import Callback, Training, nn
 from sparkdl._base.inputs import BAG_ENTRY
 from sparkdl.backends.base import TaskSlots
+from sparkdl.columns.text.lengths import RowLengths
 from sparkdl.config import from_dict
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.data import DataInfo, ShardReader, Text
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.shards.shard import ShardMissing
-from sparkdl.data.text.lengths import RowLengths
 from sparkdl.fitting.arguments.request import resolve_arguments
 from sparkdl.fitting.arguments.settings import FitSettings
 from sparkdl.fitting.plan.balance import can_balance

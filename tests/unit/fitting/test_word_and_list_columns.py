@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.data.text.words import count_words, split_sentences
+from sparkdl.columns.text.words import count_words, split_sentences
 from tests.support.defaults import read_with
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -9,7 +9,7 @@ import pytest
 
 import sparkdl
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
-from sparkdl.data.conventions.chats import join_chat, parse_chat
+from sparkdl.columns.conventions.chats import join_chat, parse_chat
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query

@@ -17,8 +17,8 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, pretrained
+from sparkdl.columns.text.encoders import restore_encoders
 from sparkdl.data import Text
-from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.pretrained._extra import import_optional_module
 from sparkdl.pretrained.chat import ChatFormat

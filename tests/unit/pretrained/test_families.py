@@ -10,7 +10,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, pretrained
-from sparkdl.data.text import encoders
+from sparkdl.columns.text import encoders
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers import packed_attention
 from sparkdl.pretrained.loading import load_from_source

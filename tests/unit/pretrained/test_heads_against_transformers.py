@@ -11,7 +11,7 @@ import pytest
 
 import sparkdl
 from sparkdl import pretrained
-from sparkdl.data.text.encoders import restore_encoders
+from sparkdl.columns.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError
 from tests.support.pretrained import TEXT_KINDS, TEXTS, make_images, run_pipeline, write_classifier, write_model
 

@@ -160,7 +160,7 @@ def test_a_job_of_few_long_recordings_continues(model, texts, tmp_path, monkeypa
     silence = encode(np.zeros(400_000), "FLAC", 1000)  # 400 seconds
     write_files(tmp_path / "calls", FILES + [silence] * 9)
     monkeypatch.setattr("sparkdl.pretrained.spectrograms.iter_samples", iter_short_samples)
-    monkeypatch.setattr("sparkdl.data.tabular.kinds.speech.iter_samples", iter_short_samples)
+    monkeypatch.setattr("sparkdl.columns.kinds.speech.iter_samples", iter_short_samples)
     compute = Scorer._compute_outputs
     scored = []
 

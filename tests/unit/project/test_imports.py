@@ -23,7 +23,7 @@ PACKAGE = ROOT / "sparkdl"
 FILES = sorted(PACKAGE.rglob("*.py"))
 
 # The sparkdl packages that each package may import, besides itself and SHARED.
-DATA = {"read", "data"}
+DATA = {"read", "columns", "data"}
 CORE = {"core", "ops", "nn", "optim", "comm", *DATA, "storage", "train", "pretrained"}
 TRAINING = {
     *CORE,
@@ -46,6 +46,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "nn": {"ops", "storage"},
     "optim": set(),
     "read": {*DATA, "spark", "storage"},
+    "columns": {*DATA, "storage", "pretrained"},
     "data": {*DATA, "spark", "storage", "pretrained"},
     "pretrained": {"nn", "ops", "storage"},
     "comm": {"core", "storage"},

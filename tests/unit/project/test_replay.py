@@ -9,8 +9,8 @@ import tomllib
 
 import pytest
 
+from sparkdl.columns.column_types import KINDS
 from sparkdl.compiled.cache import PACKAGE_ROOT
-from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.strategies.registry import STRATEGIES
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import quality

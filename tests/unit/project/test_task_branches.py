@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import sparkdl
-from sparkdl.data.label_kinds.base import LabelKind
-from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
+from sparkdl.columns.labels.base import LabelKind
+from sparkdl.columns.labels.selection import KINDS_BY_TASK
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, IMPLIED_BY_LOSS, REGRESSION, TASKS
 
@@ -126,6 +126,6 @@ def test_few_files_branch_on_a_label_kind():
     assert not [name for name, value in vars(LabelKind).items() if isinstance(value, bool)], "a flag is a branch too"
     package = Path(sparkdl.__file__).parent
     files = {str(path.relative_to(package)): path for path in package.rglob("*.py")}
-    outside = [name for name in files if not name.startswith(("tasks/", "apps/", "data/label_kinds/"))]
+    outside = [name for name in files if not name.startswith(("tasks/", "apps/", "columns/labels/"))]
     found = sorted(name for name in outside if asks_for_label_kind(files[name].read_text()))
     assert 0 < len(found) <= 12, found

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.columns.frequencies import estimate_distinct_values, summarize_frequencies
 from sparkdl.config import load
 from sparkdl.data import Category, DataInfo
-from sparkdl.data.tabular.frequencies import estimate_distinct_values, summarize_frequencies
 from sparkdl.fitting.plan.workload import measure_workload
 from sparkdl.planner.conditions import build_cluster_profile_from_config
 from sparkdl.planner.local_step import measure_step_time

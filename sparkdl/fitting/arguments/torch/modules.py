@@ -27,9 +27,9 @@ from sparkdl.api.importing.binding import (
     take_channels_last,
 )
 from sparkdl.api.importing.column_types import Column, describe_columns, has_positions, read_unscaled_rows
+from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.config.choices import INFERRED_ARGUMENTS, ModelConfig, allow_model_function_import, find_model_builder
 from sparkdl.data import PaddedTensor
-from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, reraise_as
 from sparkdl.fitting.arguments.function_losses import (

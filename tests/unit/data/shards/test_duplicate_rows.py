@@ -13,11 +13,11 @@ import pytest
 
 from sparkdl import DataSpec, fit
 from sparkdl.api.sources import materialize_shards
+from sparkdl.columns.vocabulary import FIRST
 from sparkdl.data import DataInfo, Number, ShardReader
 from sparkdl.data.shards.duplicates import OccurrenceCounter
 from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.tabular.vocabulary import FIRST
 from sparkdl.read.source.opening import open_source
 from sparkdl.storage.upgrade import upgrade
 

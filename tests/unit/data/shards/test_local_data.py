@@ -15,8 +15,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from sparkdl import DataSpec
+from sparkdl.columns.labels.indices import LabelMap
 from sparkdl.data import DataInfo, ShardReader, read_path
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.shards import reader as reader_module
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards

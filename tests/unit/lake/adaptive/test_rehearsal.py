@@ -8,8 +8,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.columns.vision.masks import decode_mask
 from sparkdl.config.retraining import PromotionRulesConfig
-from sparkdl.data.vision.masks import decode_mask
 from sparkdl.errors import DataError
 from sparkdl.lake.adaptive import rehearsal
 from sparkdl.lake.erasure.quotes import remove_messages

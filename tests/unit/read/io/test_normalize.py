@@ -14,10 +14,10 @@ import pytest
 
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards, read_rows
+from sparkdl.columns.vocabulary import hash_categories
 from sparkdl.data import Categories, Category, Number, Time
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
-from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.errors import ConfigError, DataError
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -10,8 +10,8 @@ import pytest
 
 from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl._base.typing import Array
+from sparkdl.columns.vision.augment import Augmentation
 from sparkdl.data import ColorJitter, Flip, RandomCrop
-from sparkdl.data.vision.augment import Augmentation
 from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD

@@ -1,1 +1,0 @@
-"""Column types, vocabularies and feature encoding for tabular data."""

@@ -1,1 +1,0 @@
-"""The column kinds. `base` has their contract, and `sparkdl.data.tabular.column_types` their registry."""
