@@ -12,7 +12,7 @@ from sparkdl.cli._image_columns import reads_image_folder
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.config.load import apply_override, parse_file
 from sparkdl.errors import ConfigError, MissingDependencyError
-from sparkdl.fitting.guesses.kinds import DEFAULT_ENCODER
+from sparkdl.guesses.kinds import DEFAULT_ENCODER
 from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.loading import load_from_source, read_architecture
 from sparkdl.pretrained.shipped import ShippedModel, write_archive

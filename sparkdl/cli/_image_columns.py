@@ -13,8 +13,8 @@ from sparkdl._base.resources import is_cluster_driver
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.columns.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.errors import ConfigError
-from sparkdl.fitting.guesses.folders import open_folder
-from sparkdl.fitting.guesses.kinds import DEFAULT_ENCODER
+from sparkdl.guesses.folders import open_folder
+from sparkdl.guesses.kinds import DEFAULT_ENCODER
 from sparkdl.read.io.image_files import LABEL
 from sparkdl.read.layouts.matching import MASK
 from sparkdl.storage.filesystems import is_remote

@@ -11,10 +11,10 @@ from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataFiles
 from sparkdl.data.spec import SEGMENTATION, TAGGING
-from sparkdl.fitting.guesses import inference
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.label_detection import request_tags
-from sparkdl.fitting.guesses.selection import UNLABELED_TASKS, Selection
+from sparkdl.guesses import inference
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.label_detection import request_tags
+from sparkdl.guesses.selection import UNLABELED_TASKS, Selection
 from sparkdl.read.names import list_unused
 from sparkdl.read.source.base import Source
 from sparkdl.read.source.opening import open_source

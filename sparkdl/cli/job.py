@@ -31,7 +31,7 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE, synthetic
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 from sparkdl.fitting.from_config import build_checkpoint_config, fit_from_config
-from sparkdl.fitting.guesses.config import InferredConfig
+from sparkdl.guesses.config import InferredConfig
 from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.summary import format_parameter_table

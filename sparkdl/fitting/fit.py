@@ -34,8 +34,8 @@ from sparkdl.fitting.arguments.settings import (
     resolve_callbacks,
     resolve_training_options,
 )
+from sparkdl.fitting.arguments.short_form import Call, GivenArguments, complete_call
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
-from sparkdl.fitting.guesses.short_form import Call, GivenArguments, complete_call
 from sparkdl.fitting.plan.kernels import is_small_fit
 from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import CheckpointPlan

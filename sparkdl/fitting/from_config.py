@@ -15,10 +15,10 @@ from sparkdl.config import Config
 from sparkdl.data.spec import list_guesses
 from sparkdl.fitting.arguments.request import list_given_values
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_training_options
+from sparkdl.fitting.arguments.short_form import Call
 from sparkdl.fitting.fit import run_fit
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.short_form import Call
 from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.guesses.config import InferredConfig
 from sparkdl.read.source.opening import open_source
 from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback

@@ -28,8 +28,8 @@ from sparkdl.fitting.arguments.labels import add_detected_task, resolve_label
 from sparkdl.fitting.arguments.settings import FitSettings
 from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
-from sparkdl.fitting.guesses.inference import infer_network
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.inference import infer_network
+from sparkdl.guesses.selection import Selection
 from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns

@@ -46,9 +46,9 @@ from sparkdl.fitting.arguments.base_models import identify_base_model
 from sparkdl.fitting.arguments.presets import Preset
 from sparkdl.fitting.arguments.settings import Build
 from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
-from sparkdl.fitting.guesses.allowed import NEED_DROPOUT, Guesses
 from sparkdl.fitting.plan.resume import find_starting_point
 from sparkdl.fitting.run.verdict import allow_for_selection
+from sparkdl.guesses.allowed import NEED_DROPOUT, Guesses
 from sparkdl.nn import Layer
 from sparkdl.read.io.warnings import inherit_logged_warnings, warn_once
 from sparkdl.read.source.opening import open_source

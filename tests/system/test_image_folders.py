@@ -19,7 +19,7 @@ from sparkdl.cli.commands import train
 from sparkdl.data import read_path
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses import kinds
+from sparkdl.guesses import kinds
 from sparkdl.ml import PretrainedEncoder
 from sparkdl.read.io.files import open_file_dataset
 from tests.support.pretrained import GOLDEN

@@ -8,8 +8,8 @@ from typing import Any
 from sparkdl.api.importing.column_types import describe_columns
 from sparkdl.api.sources import expand_vector_features_in_spec
 from sparkdl.data.spec import DataSpec
-from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
 from sparkdl.fitting.recipes.from_task import TaskRecipe
+from sparkdl.guesses.allowed import DEFAULT_NETWORK
 
 
 class DenoisingRecipe(TaskRecipe):

@@ -18,7 +18,7 @@ from sparkdl.columns.string_columns import INTEGER
 from sparkdl.data import Category, DataSpec, Number, Time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.reading import guess_columns
+from sparkdl.guesses.reading import guess_columns
 from sparkdl.read.io.arrow import is_number, is_text
 from sparkdl.read.io.quantities import is_time_span
 from sparkdl.tasks.groups import Frame, count_values, get_schema, map_column

@@ -18,9 +18,9 @@ from sparkdl.fitting.arguments.presets import SAVED_BAGS
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import BatchRule
-from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
 from sparkdl.fitting.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.fitting.recipes.inputs import INPUT_RECIPES, choose_input_recipe
+from sparkdl.guesses.allowed import DEFAULT_NETWORK
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim.rule import Rule

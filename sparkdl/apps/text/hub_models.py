@@ -31,7 +31,7 @@ from sparkdl.columns.text.encoders import (
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import TAGGING, DataSpec
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fitting.guesses.features import is_pair_model
+from sparkdl.guesses.features import is_pair_model
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head

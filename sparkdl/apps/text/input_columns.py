@@ -20,9 +20,9 @@ from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fitting.guesses.features import FIRST_TEXT, find_prompts
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.profiling import profile_columns
+from sparkdl.guesses.features import FIRST_TEXT, find_prompts
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.profiling import profile_columns
 from sparkdl.nn.layers.text_readers import HypothesisScorer
 from sparkdl.read.io.arrow import is_text
 from sparkdl.read.io.files import open_file_dataset

@@ -43,11 +43,11 @@ from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
 from sparkdl.data.spec import DataSpec, add_guesses
 from sparkdl.fitting.arguments.base_models import identify_base_model, use_stored_base
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.inference import infer_config
-from sparkdl.fitting.guesses.parents import follow_parent, read_stored_info
-from sparkdl.fitting.guesses.selection import SPLIT_KEYS, Selection
-from sparkdl.fitting.guesses.stored import restore_config
+from sparkdl.fitting.arguments.stored import restore_config
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.inference import infer_config
+from sparkdl.guesses.parents import follow_parent, read_stored_info
+from sparkdl.guesses.selection import SPLIT_KEYS, Selection
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.read.io.arrow import is_spark_image_type

@@ -14,9 +14,9 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.presets import RECIPES, Preset
 from sparkdl.fitting.arguments.settings import FitSettings
-from sparkdl.fitting.guesses.parents import read_stored_spec
-from sparkdl.fitting.guesses.stored import read_resumed_settings
+from sparkdl.fitting.arguments.stored import read_resumed_settings
 from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.guesses.parents import read_stored_spec
 from sparkdl.optim import Schedule
 
 SOURCE = SettingSource("the learning rate", __name__)

@@ -18,14 +18,14 @@ from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.data.spec import SEGMENTATION, TAGGING, DataSpec
 from sparkdl.errors import DataError
 from sparkdl.fitting.arguments.function_losses import convert_pixel_loss, is_foreign_loss, resolve_position_loss
-from sparkdl.fitting.guesses.label_detection import detect_task, request_tags
-from sparkdl.fitting.guesses.label_reading import read_labelled_sample
-from sparkdl.fitting.guesses.labels import collect_distinct
-from sparkdl.fitting.guesses.selection import Selection
-from sparkdl.fitting.guesses.stored import read_resumed_settings
-from sparkdl.fitting.guesses.targets import MAX_TAG_STRINGS, MAX_TAGS, add_tags, may_hold_tags
+from sparkdl.fitting.arguments.stored import read_resumed_settings
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.recipes.selection import name_network
+from sparkdl.guesses.label_detection import detect_task, request_tags
+from sparkdl.guesses.label_reading import read_labelled_sample
+from sparkdl.guesses.labels import collect_distinct
+from sparkdl.guesses.selection import Selection
+from sparkdl.guesses.targets import MAX_TAG_STRINGS, MAX_TAGS, add_tags, may_hold_tags
 from sparkdl.nn import Layer, Loss, PerPixel
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module

@@ -35,16 +35,16 @@ from sparkdl.fitting.arguments.labels import add_detected_task, resolve_label
 from sparkdl.fitting.arguments.loss_groups import GROUPS, fill_groups
 from sparkdl.fitting.arguments.presets import RECIPES
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_component, resolve_loss
+from sparkdl.fitting.arguments.stored import read_resumed_settings
 from sparkdl.fitting.arguments.torch.lightning import CONFIGURED, follow_lightning
 from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
 from sparkdl.fitting.defaults.negatives import can_share_negatives
-from sparkdl.fitting.guesses.allowed import NEED_DROPOUT, Guesses
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.several_labels import resolve_several_labels
-from sparkdl.fitting.guesses.stored import read_resumed_settings
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.recipes.base import Recipe
 from sparkdl.fitting.recipes.selection import choose_recipe, flatten_network, get_network_options, name_network
+from sparkdl.guesses.allowed import NEED_DROPOUT, Guesses
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.several_labels import resolve_several_labels
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module
 from sparkdl.read.source.base import Source

@@ -33,7 +33,6 @@ from sparkdl.fitting.defaults.attribution import attribute_settings
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import MANY_ROWS
 from sparkdl.fitting.defaults.resuming import RuleValues
-from sparkdl.fitting.guesses.encodings import INFERRED
 from sparkdl.fitting.plan.device import SOURCE as DEVICE
 from sparkdl.fitting.plan.device import DevicePlan, adapt_to_device, plan_device
 from sparkdl.fitting.plan.hyperparameters import Departure, choose_hyperparameters, find_constraints
@@ -47,6 +46,7 @@ from sparkdl.fitting.recipes.selection import choose_recipe, describe_network
 from sparkdl.fitting.run.finishing import Finisher
 from sparkdl.fitting.shards.dataset import Dataset
 from sparkdl.fitting.shards.sample import measure_longest_lists, read_first_rows
+from sparkdl.guesses.encodings import INFERRED
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.strategies import Strategy

@@ -19,8 +19,8 @@ from sparkdl.fitting.defaults import components
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_rule
-from sparkdl.fitting.guesses.allowed import ANY_NETWORK, Guesses
 from sparkdl.fitting.run.finishing import Finisher
+from sparkdl.guesses.allowed import ANY_NETWORK, Guesses
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.read.source.base import Source

@@ -17,8 +17,6 @@ from sparkdl.data.spec import DataSpec, set_default_category_count
 from sparkdl.fitting.defaults import networks, scaling
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
-from sparkdl.fitting.guesses.allowed import ANY_NETWORK, Guess, Guesses
-from sparkdl.fitting.guesses.reading import describe_arrays
 from sparkdl.fitting.plan.networks import build_network
 from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
 from sparkdl.fitting.recipes.inputs import choose_input_recipe
@@ -26,6 +24,8 @@ from sparkdl.fitting.run.batch_norm import settle_statistics
 from sparkdl.fitting.run.finishing import FinishedLoop, Finisher, assess
 from sparkdl.fitting.run.shrinkage import shrink_and_assess
 from sparkdl.fitting.shards import arrays
+from sparkdl.guesses.allowed import ANY_NETWORK, Guess, Guesses
+from sparkdl.guesses.reading import describe_arrays
 from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import CLICK_NETWORKS, PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.read.source.base import Source

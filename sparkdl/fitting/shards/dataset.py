@@ -56,15 +56,15 @@ from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import holdout, networks
 from sparkdl.fitting.defaults.constraints import name_length_setting
 from sparkdl.fitting.defaults.resuming import describe_given
-from sparkdl.fitting.guesses.encodings import INFERRED
-from sparkdl.fitting.guesses.events import infer_event_zones
-from sparkdl.fitting.guesses.reading import infer_columns, infer_label_unit
 from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
 from sparkdl.fitting.plan.workers import Cluster, describe_cluster
 from sparkdl.fitting.recipes.inputs import choose_input_recipe
 from sparkdl.fitting.recipes.selection import flatten_network
 from sparkdl.fitting.shards.later_rows import mark_later_rows
 from sparkdl.fitting.shards.target_statistics import add_target_statistics
+from sparkdl.guesses.encodings import INFERRED
+from sparkdl.guesses.events import infer_event_zones
+from sparkdl.guesses.reading import infer_columns, infer_label_unit
 from sparkdl.nn import Loss
 from sparkdl.read.io.arrow import get_logical_type
 from sparkdl.read.io.warnings import warn_once

@@ -26,8 +26,8 @@ from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.quantiles import RowSample
-from sparkdl.fitting.guesses.events import infer_event_fields
-from sparkdl.fitting.guesses.reading import guess_columns
+from sparkdl.guesses.events import infer_event_fields
+from sparkdl.guesses.reading import guess_columns
 from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges

@@ -10,7 +10,7 @@ import pytest
 import sparkdl
 from sparkdl._base.audio import AUDIO_SIGNATURE, iter_samples
 from sparkdl.columns.kinds.audio import measure_recordings, open_recording
-from sparkdl.fitting.guesses.files import find_file_content
+from sparkdl.guesses.files import find_file_content
 from sparkdl.pretrained.spectrograms import AudioProcessor
 from tests.support.speech import RATE, encode, make_sound
 

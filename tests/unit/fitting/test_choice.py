@@ -13,10 +13,10 @@ from sparkdl.cli.autoconfig import select_columns
 from sparkdl.config import from_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fitting.guesses import choice
-from sparkdl.fitting.guesses.features import SKIPPING_RULES
-from sparkdl.fitting.guesses.inference import infer_config
-from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
+from sparkdl.guesses import choice
+from sparkdl.guesses.features import SKIPPING_RULES
+from sparkdl.guesses.inference import infer_config
+from sparkdl.guesses.selection import OWN_NETWORK, Selection
 from sparkdl.read.io.files import open_file_dataset
 from sparkdl.read.source.opening import open_source
 from tests.support.layouts import write_files, write_table

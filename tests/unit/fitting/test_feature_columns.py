@@ -16,8 +16,8 @@ from sparkdl.columns.vision.ranges import choose_pixel_range
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import Category, DataSpec, Text, Time
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.inference import infer_config
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.inference import infer_config
+from sparkdl.guesses.selection import Selection
 from sparkdl.read.source.opening import open_source
 
 pytestmark = pytest.mark.usefixtures("one_core")

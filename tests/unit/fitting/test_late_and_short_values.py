@@ -10,9 +10,9 @@ from sparkdl import tuning
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import Category, DataSpec, Events, Number, Text, Time
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.inference import infer_config
-from sparkdl.fitting.guesses.reading import guess_columns
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.inference import infer_config
+from sparkdl.guesses.reading import guess_columns
+from sparkdl.guesses.selection import Selection
 from sparkdl.read.source.opening import open_source
 from sparkdl.read.source.queries import complete_samples
 

@@ -7,7 +7,7 @@ import pytest
 
 import sparkdl
 from sparkdl.__main__ import main
-from sparkdl.fitting.guesses.probes import probe_readings
+from sparkdl.guesses.probes import probe_readings
 from sparkdl.ml import NeuralNetworkRegressor
 from tests.support.earlier_checkpoints import forget_inference
 from tests.support.guesses.choices import describe_choices

@@ -24,7 +24,7 @@ from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import labeled_batch_to_arrays
 from sparkdl.data.shards.shard import Shard
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.labels import infer_task
+from sparkdl.guesses.labels import infer_task
 from sparkdl.lake import retrain
 from sparkdl.lake.validation.statistics import classify_columns
 from tests.support.defaults import read_with

@@ -16,7 +16,7 @@ from sparkdl import DataSpec, Progress, nn
 from sparkdl.__main__ import main
 from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.fitting.arguments.labels import resolve_multilabel_target
-from sparkdl.fitting.guesses.labels import infer_task
+from sparkdl.guesses.labels import infer_task
 from tests.support.browser import opened
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -33,7 +33,7 @@ def test_resuming_guesses_nothing(is_upgraded, tmp_path, monkeypatch):
     first = fit(TABLE, checkpoints=tmp_path)
     if is_upgraded:
         forget_inference(tmp_path)
-    monkeypatch.setattr("sparkdl.fitting.guesses.short_form.infer_config", None)
+    monkeypatch.setattr("sparkdl.fitting.arguments.short_form.infer_config", None)
     for epochs in (2, 3):
         resumed = fit(TABLE.append_column("new", pa.array(X)), checkpoints=tmp_path, epochs=epochs)
         assert resumed.data.spec.features == ("z", "a")

@@ -187,7 +187,7 @@ def iter_short_samples(recording, rate):
 
 
 def test_a_folder_of_sounds_trains_a_frozen_encoder(tmp_path, monkeypatch):
-    monkeypatch.setattr("sparkdl.fitting.guesses.kinds.DEFAULT_AUDIO_ENCODER", str(WHISPER))
+    monkeypatch.setattr("sparkdl.guesses.kinds.DEFAULT_AUDIO_ENCODER", str(WHISPER))
     rows = write_classes(tmp_path)
     model = sparkdl.fit(str(tmp_path), **QUIET)
     assert model.data.spec.columns == {"audio": Audio(str(WHISPER))}
@@ -195,7 +195,7 @@ def test_a_folder_of_sounds_trains_a_frozen_encoder(tmp_path, monkeypatch):
 
 
 def test_a_cluster_job_says_how_to_ship_the_default_encoder(tmp_path, monkeypatch, caplog, capsys):
-    for module in ("fitting.guesses.kinds", "cli._image_columns"):
+    for module in ("guesses.kinds", "cli._image_columns"):
         monkeypatch.setattr(f"sparkdl.{module}.DEFAULT_AUDIO_ENCODER", str(WHISPER))
     monkeypatch.setattr("sparkdl.cli._image_columns.is_cluster_driver", lambda: True)
     write_classes(tmp_path / "sounds")

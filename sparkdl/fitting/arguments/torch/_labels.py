@@ -9,7 +9,7 @@ from sparkdl._base.text import format_names
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.labels import resolve_multilabel_target
-from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS
+from sparkdl.guesses.labels import MAX_TEXT_LABELS
 from sparkdl.nn import Loss
 from sparkdl.read.io.normalize import normalize_string
 from sparkdl.read.source.opening import open_source

@@ -38,10 +38,10 @@ from sparkdl.columns.text.detection import are_titles, detect_text_or_sparse_vec
 from sparkdl.columns.warnings import DATE_NAME
 from sparkdl.data import Category, Number, Text, Time
 from sparkdl.data.spec import DataSpec
-from sparkdl.fitting.guesses.allowed import Guesses
-from sparkdl.fitting.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.vectors import guess_vectors
+from sparkdl.guesses.allowed import Guesses
+from sparkdl.guesses.misread import are_wordy_dates, look_like_dates, reread_strings
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.vectors import guess_vectors
 from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.read.io.periods import find_period_starts, get_period
 from sparkdl.read.io.values import ANY_ENDING, SERIAL, TIME_FORMATS

@@ -17,7 +17,7 @@ from sparkdl.columns.identifiers import IDENTIFIER_NAME
 from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.data.stats.label_checks import MAX_IRREGULAR_CLASSES, are_class_numbers
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.guesses.profile import ColumnProfile
 from sparkdl.read.io.arrow import is_number
 
 CLASS_WORDS = re.compile(r"\b(class(es)?|category|intent|topic|species|breed|genre|id|idx|code)$")

@@ -25,9 +25,9 @@ from sparkdl.config.sections import DataConfig
 from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fitting.guesses.kinds import SHORT_LIST, choose_kind, explain_unusable
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
+from sparkdl.guesses.kinds import SHORT_LIST, choose_kind, explain_unusable
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.selection import OWN_NETWORK, Selection
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, get_image_side
 from sparkdl.read.io.arrow import is_binary_type, is_list, is_text
 

@@ -13,7 +13,7 @@ from sparkdl.columns.conventions.written import parse_written
 from sparkdl.columns.kinds.tensors import unnest
 from sparkdl.columns.labels.strings import repeat_items
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.selection import Selection
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_text
 

@@ -10,9 +10,9 @@ import pyarrow as pa
 
 from sparkdl.columns.kinds.audio import DEFAULT_AUDIO_ENCODER
 from sparkdl.data.stats.input_profile import is_image_shape
-from sparkdl.fitting.guesses.lists import TOKEN_NAME, ListProfile
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.lists import TOKEN_NAME, ListProfile
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.selection import Selection
 from sparkdl.read.io.arrow import is_list, is_text
 from sparkdl.tasks import Task
 

@@ -11,8 +11,8 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Shape
 from sparkdl.columns.string_columns import Findings
-from sparkdl.fitting.guesses.files import FileContent
-from sparkdl.fitting.guesses.lists import ListProfile
+from sparkdl.guesses.files import FileContent
+from sparkdl.guesses.lists import ListProfile
 
 Content = FileContent | Literal["values", "file metadata", "vector", "array", "recording", "tokens", "other"]
 

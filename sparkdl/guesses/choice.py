@@ -9,10 +9,10 @@ import pyarrow as pa
 
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.features import Kinds, select_features
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.features import Kinds, select_features
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.selection import Selection
 from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.read.io.arrow import get_element_type, is_text
 from sparkdl.tasks import Task

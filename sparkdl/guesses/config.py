@@ -121,5 +121,5 @@ class InferredConfig:
         """Render the configuration as commented TOML, with credentials masked."""
         environment = jinja2.Environment(trim_blocks=True, keep_trailing_newline=True, undefined=jinja2.StrictUndefined)
         environment.filters["toml"] = lambda value: json.dumps(value, ensure_ascii=False).replace("\x7f", r"\u007f")
-        template = (files("sparkdl.fitting.guesses") / "templates" / "config.toml.jinja").read_text("utf-8")
+        template = (files("sparkdl.guesses") / "templates" / "config.toml.jinja").read_text("utf-8")
         return environment.from_string(template).render(config=self, data=self.to_dict()["data"])

@@ -16,18 +16,18 @@ from sparkdl.config.sections import DataConfig
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.choice import choose
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.features import order_texts
-from sparkdl.fitting.guesses.label_detection import detect_task
-from sparkdl.fitting.guesses.label_reading import infer_label_task, read_labelled_sample
-from sparkdl.fitting.guesses.look_alikes import review_integer_lists
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.profiling import profile_columns
-from sparkdl.fitting.guesses.reading import sample_and_profile
-from sparkdl.fitting.guesses.row_ids import list_row_ids
-from sparkdl.fitting.guesses.selection import Selection
-from sparkdl.fitting.guesses.several_labels import needs_own_tasks
+from sparkdl.guesses.choice import choose
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.features import order_texts
+from sparkdl.guesses.label_detection import detect_task
+from sparkdl.guesses.label_reading import infer_label_task, read_labelled_sample
+from sparkdl.guesses.look_alikes import review_integer_lists
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.profiling import profile_columns
+from sparkdl.guesses.reading import sample_and_profile
+from sparkdl.guesses.row_ids import list_row_ids
+from sparkdl.guesses.selection import Selection
+from sparkdl.guesses.several_labels import needs_own_tasks
 from sparkdl.read.io.arrow import get_logical_type, is_ml_vector_type, is_spark_image_type, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings
 from sparkdl.read.names import match_batch, select_sources

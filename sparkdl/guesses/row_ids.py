@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from sparkdl._base.typing import Array
 from sparkdl.columns.identifiers import IDENTIFIER_NAME, MAX_REPEATS, ROW_NAME
 from sparkdl.columns.vocabulary import hash_categories
-from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.guesses.profile import ColumnProfile
 from sparkdl.read.io.arrow import is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings
 from sparkdl.read.source.base import Source

@@ -27,13 +27,13 @@ from sparkdl.data import Category, DataSpec
 from sparkdl.data.ml_attributes import get_attributes_by_type
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK
-from sparkdl.fitting.guesses.encodings import choose_examined_unit, guess_kind
-from sparkdl.fitting.guesses.files import find_file_content, holds_audio
-from sparkdl.fitting.guesses.lists import MAX_VALUES, profile_lists
-from sparkdl.fitting.guesses.misread import look_like_dates
-from sparkdl.fitting.guesses.profile import KEY_NAME, ColumnProfile
-from sparkdl.fitting.guesses.vectors import describe_word_vectors
+from sparkdl.guesses.allowed import DEFAULT_NETWORK
+from sparkdl.guesses.encodings import choose_examined_unit, guess_kind
+from sparkdl.guesses.files import find_file_content, holds_audio
+from sparkdl.guesses.lists import MAX_VALUES, profile_lists
+from sparkdl.guesses.misread import look_like_dates
+from sparkdl.guesses.profile import KEY_NAME, ColumnProfile
+from sparkdl.guesses.vectors import describe_word_vectors
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings
 

@@ -17,9 +17,9 @@ from sparkdl.config.settings import flatten_settings
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.fitting.arguments.presets import PRETRAINED, RECIPES, map_layer_types_to_config_keys
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.selection import Selection
 from sparkdl.nn.layers.text_readers import HypothesisScorer
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.train.checkpoint.reader import read_latest_metadata

@@ -12,11 +12,11 @@ import pyarrow as pa
 from sparkdl.columns.conventions.word_rows import are_words, list_sentence_names
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.label_checks import suggest_other_task
-from sparkdl.fitting.guesses.class_numbers import holds_classes
-from sparkdl.fitting.guesses.label_detection import may_tag
-from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, infer_task
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.class_numbers import holds_classes
+from sparkdl.guesses.label_detection import may_tag
+from sparkdl.guesses.labels import MAX_TEXT_LABELS, infer_task
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.selection import Selection
 from sparkdl.read.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.read.source.base import Source
 from sparkdl.tasks import Task

@@ -17,7 +17,7 @@ from sparkdl.columns.labels.strings import (
 )
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.look_alikes import are_class_names, check_merged_labels
+from sparkdl.guesses.look_alikes import are_class_names, check_merged_labels
 from sparkdl.read.io.arrow import is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION

@@ -17,12 +17,12 @@ from sparkdl.columns.labels.strings import measure_multi_hot, repeat_items
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.fitting.guesses.files import find_file_content
-from sparkdl.fitting.guesses.lists import profile_lists
-from sparkdl.fitting.guesses.look_alikes import are_attributes, are_numbered_tags
-from sparkdl.fitting.guesses.selection import OWN_NETWORK, Selection
-from sparkdl.fitting.guesses.tag_forms import decode_lists, find_annotated_text, find_word_column
-from sparkdl.fitting.guesses.targets import refuse_entity_tags
+from sparkdl.guesses.files import find_file_content
+from sparkdl.guesses.lists import profile_lists
+from sparkdl.guesses.look_alikes import are_attributes, are_numbered_tags
+from sparkdl.guesses.selection import OWN_NETWORK, Selection
+from sparkdl.guesses.tag_forms import decode_lists, find_annotated_text, find_word_column
+from sparkdl.guesses.targets import refuse_entity_tags
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.read.io.arrow import fits_int64, is_list, is_number, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings, measure_lists

@@ -18,13 +18,13 @@ from sparkdl.data.spec import MULTITASK, DataSpec
 from sparkdl.data.stats.label_checks import check_class_labels
 from sparkdl.data.threshold import find_evident_positive
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fitting.guesses.label_reading import infer_label_task
-from sparkdl.fitting.guesses.labels import collect_distinct
-from sparkdl.fitting.guesses.parents import read_stored_spec
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.profiling import profile_columns
-from sparkdl.fitting.guesses.reading import infer_label_unit
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.label_reading import infer_label_task
+from sparkdl.guesses.labels import collect_distinct
+from sparkdl.guesses.parents import read_stored_spec
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.profiling import profile_columns
+from sparkdl.guesses.reading import infer_label_unit
+from sparkdl.guesses.selection import Selection
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.read.source.base import Source

@@ -18,13 +18,13 @@ from sparkdl.columns.text.detection import SAMPLE_ROWS, detect_text_or_sparse_ve
 from sparkdl.data import DataInfo, Number
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.spec import DataSpec
-from sparkdl.fitting.guesses import encodings
-from sparkdl.fitting.guesses.allowed import DEFAULT_NETWORK, Guesses
-from sparkdl.fitting.guesses.arrays import describe_lists
-from sparkdl.fitting.guesses.events import infer_event_fields
-from sparkdl.fitting.guesses.profile import ColumnProfile
-from sparkdl.fitting.guesses.profiling import may_hold_codes, profile_column
-from sparkdl.fitting.guesses.vectors import DENSITY_ROWS, list_word_counts, measure_word_vectors
+from sparkdl.guesses import encodings
+from sparkdl.guesses.allowed import DEFAULT_NETWORK, Guesses
+from sparkdl.guesses.arrays import describe_lists
+from sparkdl.guesses.events import infer_event_fields
+from sparkdl.guesses.profile import ColumnProfile
+from sparkdl.guesses.profiling import may_hold_codes, profile_column
+from sparkdl.guesses.vectors import DENSITY_ROWS, list_word_counts, measure_word_vectors
 from sparkdl.nn.zoo.families import get_image_side
 from sparkdl.read.io.arrow import get_logical_type, is_text
 from sparkdl.read.io.values import DECIMAL_COMMA

@@ -25,16 +25,16 @@ from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.function_losses import is_foreign_loss
 from sparkdl.fitting.arguments.settings import FitSettings, resolve_component
-from sparkdl.fitting.guesses.choice import choose
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.folders import open_folder, select_split
-from sparkdl.fitting.guesses.inference import infer_config
-from sparkdl.fitting.guesses.label_detection import request_tags
-from sparkdl.fitting.guesses.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
-from sparkdl.fitting.guesses.stored import read_resumed_settings, restore_config, restore_structure
+from sparkdl.fitting.arguments.stored import read_resumed_settings, restore_config, restore_structure
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.recipes.selection import name_network
 from sparkdl.fitting.run.display import title_network
+from sparkdl.guesses.choice import choose
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.folders import open_folder, select_split
+from sparkdl.guesses.inference import infer_config
+from sparkdl.guesses.label_detection import request_tags
+from sparkdl.guesses.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.nn.zoo import ZOO

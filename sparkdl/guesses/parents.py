@@ -15,8 +15,8 @@ from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.fitting.guesses.config import InferredConfig
-from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.guesses.config import InferredConfig
+from sparkdl.guesses.selection import Selection
 from sparkdl.tasks.registry import TASKS
 from sparkdl.train.checkpoint.warm_start import SavedWeights, is_weights_file, read_weights
 

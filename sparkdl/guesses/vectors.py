@@ -16,7 +16,7 @@ from sparkdl.columns.text.vector_numbers import find_numbers
 from sparkdl.data import SparseVector
 from sparkdl.data.ml_attributes import MAX_ENTRIES
 from sparkdl.data.spec import DataSpec
-from sparkdl.fitting.guesses.allowed import Guesses
+from sparkdl.guesses.allowed import Guesses
 
 log = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from sparkdl.columns.labels.selection import get_label_kind
 from sparkdl.data import Categories, DataInfo, Words
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST, holds_history
-from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST, holds_history
+from sparkdl.guesses.profile import ColumnProfile
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 from sparkdl.read.io.arrow import get_logical_type, is_number, is_text
 

@@ -23,10 +23,10 @@ import pyarrow.compute as pc
 from sparkdl.columns.conventions.tagged_words import ENTITY_TAG, NOUN_TAGS
 from sparkdl.columns.labels.strings import find_label_unit, split_tags
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.kinds import SHORT_LIST
-from sparkdl.fitting.guesses.lists import MAX_SPREAD, TOKEN_NAME
-from sparkdl.fitting.guesses.probes import probe_readings
-from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.guesses.kinds import SHORT_LIST
+from sparkdl.guesses.lists import MAX_SPREAD, TOKEN_NAME
+from sparkdl.guesses.probes import probe_readings
+from sparkdl.guesses.profile import ColumnProfile
 from sparkdl.read.io.arrow import is_text
 
 Rows = Sequence[Sequence[Hashable]]
