@@ -12,7 +12,7 @@ import torchvision
 import transformers
 
 import sparkdl
-from sparkdl.nn.torch.modules import ImportedModule
+from sparkdl.interop.torch.modules import ImportedModule
 
 ROWS = 32  # one minibatch of the default size
 MINILM = {"hidden_size": 384, "num_hidden_layers": 6, "intermediate_size": 1536}

@@ -8,6 +8,7 @@ from sparkdl.nn.summary import summary
 if TYPE_CHECKING:
     from sparkdl._base.inputs import Input
     from sparkdl._base.typing import Array, Shape
+    from sparkdl.interop.torch.importing import from_torch
     from sparkdl.nn.autodiff.layers import apply_layer
     from sparkdl.nn.autodiff.traced import stop_gradient
     from sparkdl.nn.containers.checkpointed import Checkpointed
@@ -103,7 +104,6 @@ if TYPE_CHECKING:
     from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
     from sparkdl.nn.model import BatchLossTotals, Model
     from sparkdl.nn.testing import check_layer, check_loss
-    from sparkdl.nn.torch.importing import from_torch
     from sparkdl.nn.transforms.fold import fuse_for_inference
     from sparkdl.nn.transforms.torchvision import from_torchvision
     from sparkdl.nn.transforms.transfer import copy_matching_weights, freeze, replace_head, unfreeze

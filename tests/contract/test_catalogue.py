@@ -21,8 +21,8 @@ from tests.catalogue import GOLDEN, golden_layers
 
 def import_submodules(package: Any) -> list[Any]:
     infos = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-    # The first needs PyTorch. The classes of the second are built only from its optimizers, and tested against them.
-    names = (info.name for info in infos if ".nn.torch." not in info.name and info.name != "sparkdl.optim.groups")
+    # Its classes are built only from PyTorch's optimizers, and tested against them.
+    names = (info.name for info in infos if info.name != "sparkdl.optim.groups")
     return list(map(importlib.import_module, names))
 
 

@@ -38,7 +38,7 @@ def import_case(module, *inputs, loss=None, y=None):
 
 
 def import_torch_loss(function, z, y):
-    from sparkdl.nn.torch.losses import import_loss
+    from sparkdl.interop.torch.losses import import_loss
 
     return import_loss(function, torch.tensor(z), Targets(y.shape[1:]))
 

@@ -13,9 +13,9 @@ import onnx
 from onnx import numpy_helper
 
 from sparkdl._base.typing import Array
+from sparkdl.interop.onnx.read import CONVERTERS
 from sparkdl.nn import Ctx, Layout
 from sparkdl.nn.onnx import ImportedNetwork, from_onnx
-from sparkdl.nn.onnx.read import CONVERTERS
 
 __all__ = ["assert_outputs_match", "collect_supported_cases", "list_import_errors", "outputs"]
 

@@ -17,8 +17,8 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.specs import merge_keywords, resolve_spec
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.interop.onnx.editing import list_inputs
 from sparkdl.nn import Model
-from sparkdl.nn.onnx.editing import list_inputs
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.tasks.registry import attach_task, choose_task, rules_out_classes
 

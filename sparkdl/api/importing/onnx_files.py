@@ -23,10 +23,7 @@ from sparkdl.columns.kinds.tensors import RawString
 from sparkdl.data import Tensor
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import MSE, Model, Sigmoid
-from sparkdl.nn.imported import ImportRecord, get_import_record
-from sparkdl.nn.onnx import from_onnx
-from sparkdl.nn.onnx.editing import (
+from sparkdl.interop.onnx.editing import (
     find_batch_axes,
     find_labels,
     is_exact_in_float32,
@@ -37,7 +34,10 @@ from sparkdl.nn.onnx.editing import (
     set_inputs,
     widen_scalars,
 )
-from sparkdl.nn.onnx.source import reject_random_layers
+from sparkdl.interop.onnx.source import reject_random_layers
+from sparkdl.nn import MSE, Model, Sigmoid
+from sparkdl.nn.imported import ImportRecord, get_import_record
+from sparkdl.nn.onnx import from_onnx
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.read.names import match_column_name_case

@@ -15,7 +15,7 @@ from sparkdl.api.importing.columns import LIST_LENGTH, SHAPE_REMEDY, Network
 from sparkdl.api.importing.outputs import OUTPUT_REMEDY
 from sparkdl.api.inference.runtime_graph import FILE, RuntimeGraph
 from sparkdl.errors import InvalidRowError, InvalidValueError
-from sparkdl.nn.onnx.editing import find_batch_axes, list_sizes, unzip_maps, walk_nodes
+from sparkdl.interop.onnx.editing import find_batch_axes, list_sizes, unzip_maps, walk_nodes
 from sparkdl.nn.operators.program import Argument
 
 MAX_FILE_BYTES = 2**31 - 1  # of a protocol buffer

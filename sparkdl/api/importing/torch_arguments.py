@@ -13,12 +13,12 @@ from sparkdl.api.importing.column_types import Column, has_positions, scales_arr
 from sparkdl.data import PaddedTensor, Tensor
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.interop.torch.binding import Signature, stack_columns
+from sparkdl.interop.torch.calling import Arrangement, NoOwnLossError
+from sparkdl.interop.torch.capture import FixedLengthError, reject_torchscript
+from sparkdl.interop.torch.losses import computes_same_loss, create_token_loss, wrap_own_loss
+from sparkdl.interop.torch.modules import ImportedModule, import_for_inputs
 from sparkdl.nn.operators.program import Argument, iter_references
-from sparkdl.nn.torch.binding import Signature, stack_columns
-from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
-from sparkdl.nn.torch.capture import FixedLengthError, reject_torchscript
-from sparkdl.nn.torch.losses import computes_same_loss, create_token_loss, wrap_own_loss
-from sparkdl.nn.torch.modules import ImportedModule, import_for_inputs
 from sparkdl.read.io.arrow import get_logical_type, is_list
 from sparkdl.tasks.registry import is_fallback_loss, rules_out_classes
 

@@ -13,18 +13,18 @@ from sparkdl.api.importing.torch_arguments import import_module
 from sparkdl.data import Tensor
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import OperatorGraph
-from sparkdl.nn.operators.guards import find_changing_test
-from sparkdl.nn.operators.program import Argument, iter_references
-from sparkdl.nn.torch.capture import UnsupportedModuleError
-from sparkdl.nn.torch.modules import copy_module
-from sparkdl.nn.torch.scoring import (
+from sparkdl.interop.torch.capture import UnsupportedModuleError
+from sparkdl.interop.torch.modules import copy_module
+from sparkdl.interop.torch.scoring import (
     accepts_images,
     follow_predict_step,
     guess_input,
     prepare_module,
     verify_predictions,
 )
+from sparkdl.nn import OperatorGraph
+from sparkdl.nn.operators.guards import find_changing_test
+from sparkdl.nn.operators.program import Argument, iter_references
 
 
 def import_trained_module(

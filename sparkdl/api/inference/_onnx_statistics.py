@@ -24,8 +24,8 @@ from sparkdl.columns.time_keys import STEPS, TimeKey
 from sparkdl.columns.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.data import Time
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT, KEY_SHIFTS
-from sparkdl.nn.onnx.common import INT64, ExportedTensor
-from sparkdl.nn.onnx.writer import GraphWriter
+from sparkdl.interop.onnx.common import INT64, ExportedTensor
+from sparkdl.interop.onnx.writer import GraphWriter
 
 TIME_INPUT = "{}:microseconds"
 

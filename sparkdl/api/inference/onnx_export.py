@@ -21,6 +21,10 @@ from sparkdl.columns.kinds.numeric import choose_float_dtype, is_lossy_in_float3
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.threshold import DecisionThreshold
+from sparkdl.interop.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
+from sparkdl.interop.onnx.emit_tabular import emit_tabular_input
+from sparkdl.interop.onnx.write import emit_network
+from sparkdl.interop.onnx.writer import GraphWriter, build_export_error
 from sparkdl.nn import (
     AsinhScaled,
     BinaryCrossEntropy,
@@ -37,10 +41,6 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import MAX_ASINH
-from sparkdl.nn.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
-from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
-from sparkdl.nn.onnx.write import emit_network
-from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
 from sparkdl.storage.outputs import require_replaceable_file, write_file
 from sparkdl.storage.records import has_json_keys
 from sparkdl.tasks.lifecycle import Network

@@ -155,7 +155,7 @@ class Exports(ModelBase):
             )
         state = net.to_state_dict({**self.model.layout.view_by_name(self.params), **(self.model.constants or {})})
         try:
-            from sparkdl.nn.torch.modules import to_tensors
+            from sparkdl.interop.torch.modules import to_tensors
         except ImportError:
             return state
         return to_tensors(state)
@@ -188,7 +188,7 @@ class Exports(ModelBase):
                 f"A loaded model holds no PyTorch code, so to_torch needs an instance of the module; got {module!r}. "
                 "Write model.to_torch(MyModule())."
             )
-        from sparkdl.nn.torch.modules import load_trained_state
+        from sparkdl.interop.torch.modules import load_trained_state
 
         values = self.model.layout.view_by_name(self.params)
         buffers = [v for v in cast(OperatorGraph, self.model.net).variables if v.role == "buffer"]

@@ -20,9 +20,9 @@ from sparkdl.apps.anomalies.network import (
 from sparkdl.columns.encoder import TableEncoder
 from sparkdl.columns.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.columns.vocabulary import UNSEEN
+from sparkdl.interop.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
+from sparkdl.interop.onnx.writer import GraphWriter
 from sparkdl.nn.layer import Params
-from sparkdl.nn.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
-from sparkdl.nn.onnx.writer import GraphWriter
 
 
 @dataclass(frozen=True)

@@ -65,7 +65,7 @@ def convert_loss(
     if are_padded:
         shape = graph.out_shape(graph.in_shape)[:1]
     if labels[0].is_mask:
-        from sparkdl.nn.torch.losses import import_loss
+        from sparkdl.interop.torch.losses import import_loss
 
         return import_loss(loss, outputs, Targets(shape, are_masks=True))
     targets = Targets(shape, are_classes, are_binary, are_padded, [y.varying_axis for y in graph.outputs])
@@ -132,7 +132,7 @@ def _find_equal_loss(loss: Any) -> Loss | None:
     """Convert a PyTorch loss for a network of sparkdl's layers. Return None for any other function."""
     if "torch" not in sys.modules:
         return None
-    from sparkdl.nn.torch import losses
+    from sparkdl.interop.torch import losses
 
     standard = losses.to_standard_loss(loss)
     equal = losses.find_equal_loss(standard)
@@ -166,7 +166,7 @@ def _convert_for_outputs(loss: Any, shapes: Sequence[Shape], outputs: Any, targe
     if has_scores and targets.are_classes is None:
         has_classes = takes_class_indices(partial(loss, z))
     if (torch := sys.modules.get("torch")) is not None:
-        from sparkdl.nn.torch.losses import import_loss
+        from sparkdl.interop.torch.losses import import_loss
 
         if outputs is None:
             tensors = tuple(torch.zeros(()).expand(ROWS, *shape) for shape in shapes)

@@ -25,7 +25,7 @@ with warnings.catch_warnings():
 import torchmetrics  # noqa: E402
 from torchmetrics.functional import accuracy, mean_absolute_error  # noqa: E402
 
-from sparkdl.nn.torch.lightning.trainer import mute_metrics  # noqa: E402
+from sparkdl.interop.torch.lightning.trainer import mute_metrics  # noqa: E402
 from tests.support.torch_training import assert_trained_alike, list_warnings, pad  # noqa: E402
 from tests.unit.api.test_torch_tasks import IMAGES, MASKS, PIXELS, dice, encode, focal  # noqa: E402
 

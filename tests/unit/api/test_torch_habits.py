@@ -218,7 +218,9 @@ def test_a_buffer_in_double_precision_may_start_at_infinity():
 
 def test_a_checkpoint_without_buffer_rules_resumes(monkeypatch, tmp_path, caplog):
     with monkeypatch.context() as patch:  # as release 0.4.0 imported the module
-        patch.setattr("sparkdl.nn.torch.assembly.assign_rules", lambda source, programs, variables, values: variables)
+        patch.setattr(
+            "sparkdl.interop.torch.assembly.assign_rules", lambda source, programs, variables, values: variables
+        )
         fit(Frequencies(), torch.arange(16), Y, F.mse_loss, checkpoints=tmp_path)
     model = fit(Frequencies(), torch.arange(16), Y, F.mse_loss, checkpoints=tmp_path, training={"epochs": 3})
     assert "from an earlier release" in caplog.text

@@ -15,9 +15,9 @@ from torch import nn as tnn  # noqa: E402
 from torch.nn import functional as F  # noqa: E402
 
 from sparkdl.errors import ConfigError  # noqa: E402
+from sparkdl.interop.torch.losses import import_loss  # noqa: E402
 from sparkdl.nn.codec import decode_loss, encode  # noqa: E402
 from sparkdl.nn.losses.probing import Targets  # noqa: E402
-from sparkdl.nn.torch.losses import import_loss  # noqa: E402
 
 RNG = np.random.default_rng(0)
 WEIGHT = torch.tensor([0.5, 2.0, 0.0], dtype=torch.float64)

@@ -153,7 +153,7 @@ def test_the_module_and_the_global_generators_are_unchanged():
 
 
 def test_the_logger_of_a_module_is_no_part_of_its_state():
-    from sparkdl.nn.torch.isolation import isolate
+    from sparkdl.interop.torch.isolation import isolate
 
     with isolate(Net(None, log=logging.getLogger("net"))):
         created = logging.getLogger("net.imported_lazily")

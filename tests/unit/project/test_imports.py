@@ -36,6 +36,7 @@ TRAINING = {
     "config",
     "tasks",
     "defaults",
+    "interop",
 }
 FITTING = {"guesses", "fitting"}
 MAY_IMPORT: dict[str, set[str]] = {
@@ -45,6 +46,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "core": set(),
     "ops": set(),
     "nn": {"ops", "storage"},
+    "interop": {"nn", "ops", "storage"},
     "optim": set(),
     "read": {*DATA, "spark", "storage"},
     "columns": {*DATA, "storage", "pretrained"},
@@ -113,9 +115,9 @@ LIBRARIES = {
     "soundfile": {"_base"},
     "soxr": {"_base"},
     "python_calamine": {"read"},
-    "onnx": {"nn"},
+    "onnx": {"interop"},
     "onnxruntime": {"api"},
-    "torch": {"nn", "device"},
+    "torch": {"nn", "interop", "device"},
     "optuna": {"samplers"},
     "faiss": {"apps"},
     "starlette": {"serve"},
@@ -173,6 +175,7 @@ REGISTRIES = {
 # The applications that another one builds on.
 APPS_MAY_IMPORT = {"text": {"tabular"}}
 
+PUBLIC_NAMES_OF_INTEROP = {"sparkdl/nn/__init__.py", "sparkdl/nn/onnx.py"}
 # The modules of `device` that other packages import, only in functions or for type checkers.
 ENTRY_POINTS_OF_DEVICE = {
     "sparkdl/apps/recommendation/recommender.py": {"ranking"},
@@ -272,6 +275,8 @@ def violations(path: Path, name: str) -> Iterator[str]:
                 is_entry_point = module.removeprefix("sparkdl.device.") in ENTRY_POINTS_OF_DEVICE.get(name, ())
                 if not is_entry_point and name not in DEVICE_MODULES_OF_APPS:
                     yield place
+            elif other == "interop" and name in PUBLIC_NAMES_OF_INTEROP:
+                continue
             elif other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
@@ -347,14 +352,14 @@ def find_eager_imports(node: ast.AST) -> Iterator[str]:
 
 
 def test_jobs_on_cpus_import_neither_the_device_package_nor_torch() -> None:
-    """`nn.torch`, the converter, has modules that need PyTorch, but it must not import `device` either."""
+    """`interop.torch`, the converter, has modules that need PyTorch, but it must not import `device` either."""
     device = re.compile(r"sparkdl\.(apps\.\w+\.)?device\b")
     found = [
         (name, module)
         for name in names(FILES)
         if not name.startswith("sparkdl/device/") and name not in DEVICE_MODULES_OF_APPS
         for module in find_eager_imports(tree(ROOT / name))
-        if device.match(module) or (module.split(".")[0] == "torch" and not name.startswith("sparkdl/nn/torch/"))
+        if device.match(module) or (module.split(".")[0] == "torch" and not name.startswith("sparkdl/interop/torch/"))
     ]
     assert not found
 

@@ -48,7 +48,7 @@ def keep_function_task(
     PyTorch's standard losses already imply their task, and are returned unchanged unless the labels are masks. See
     `_keep_task` for the arguments.
     """
-    from sparkdl.nn.torch.losses import to_standard_loss
+    from sparkdl.interop.torch.losses import to_standard_loss
 
     ignored = getattr(function, "ignore_index", None)
     if labels[0].is_mask and spec.unlabelled is None and ignored != LABEL_PADDING:

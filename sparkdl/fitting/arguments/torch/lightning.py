@@ -60,7 +60,7 @@ def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -
     """
     if imported is None or imported.unused is None or not is_lightning_module(module := imported.original):
         return settings, []
-    from sparkdl.nn.torch.lightning.hooks import changes_training, reads_counters
+    from sparkdl.interop.torch.lightning.hooks import changes_training, reads_counters
 
     name = type(module).__name__
     methods = [method for method in list_overrides(module) if getattr(module, method, None) is not None]
@@ -122,8 +122,8 @@ def _configure(module: Any, argument: str, *length: int) -> Iterator[tuple[Any, 
     `length` optionally gives the number of epochs and of updates per epoch that the module's trainer reports. Any error
     becomes a ConfigError that names the `argument` of `fit` that avoids it.
     """
-    from sparkdl.nn.torch.isolation import isolate
-    from sparkdl.nn.torch.lightning.trainer import Counters, create_view
+    from sparkdl.interop.torch.isolation import isolate
+    from sparkdl.interop.torch.lightning.trainer import Counters, create_view
 
     view = create_view(module)
     view.trainer.counters = Counters(0, 0, 0, *length)
@@ -254,7 +254,7 @@ def _find_monitored_metric(
 
     `logged` describes the keys that the module's steps log. Whatever it leaves open is inferred from the key's name.
     """
-    from sparkdl.nn.torch.lightning.training import Logged
+    from sparkdl.interop.torch.lightning.training import Logged
 
     key = schedule.monitor
     words = [METRIC_NAMES.get(word, word) for word in re.split(r"[\W_]+", key.lower())]

@@ -107,7 +107,7 @@ def import_network_and_loss(
 
 def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any) -> Adapted:
     """Import a `LightningModule` with its `training_step` as the loss, or only `forward` if the user passes a loss."""
-    from sparkdl.nn.torch.lightning.predicting import list_batch_hooks
+    from sparkdl.interop.torch.lightning.predicting import list_batch_hooks
 
     spec, settings = arguments[:2]
     methods = list_overrides(module)
@@ -137,7 +137,7 @@ def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any) -> Adapted:
 
 def _adapt_to_step(data: Any, arguments: Adapted, module: Any) -> Adapted:
     """Import the whole `training_step`, or else its statements up to the loss. Raise ValueError if both fail."""
-    from sparkdl.nn.torch.lightning.training import TrainingStep
+    from sparkdl.interop.torch.lightning.training import TrainingStep
 
     if not getattr(module, "automatic_optimization", True):
         raise ConfigError("It uses manual optimization.")
@@ -360,7 +360,7 @@ def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:
         built = factory()
         reject_keras_model(built)
         return build_module(net, classes, seed) if is_torch_module(built) else None
-    from sparkdl.nn.torch.isolation import LOCK
+    from sparkdl.interop.torch.isolation import LOCK
 
     with LOCK, torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(seed)

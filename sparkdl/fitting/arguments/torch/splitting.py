@@ -33,7 +33,7 @@ def verify_and_adapt(
     Raises:
         ConfigError: If the import differs from the module.
     """
-    from sparkdl.nn.torch.splitting import Split
+    from sparkdl.interop.torch.splitting import Split
 
     training = fit_spec.training
     rows = min(training.batch_size, fit_spec.info.train_rows)

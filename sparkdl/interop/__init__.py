@@ -1,0 +1,1 @@
+"""Conversion of networks from and to foreign formats: PyTorch, Lightning and ONNX."""

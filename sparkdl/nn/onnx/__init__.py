@@ -1,6 +1,0 @@
-"""Import and export networks in ONNX format. Requires the `onnx` extra."""
-
-from sparkdl.nn.onnx.read import ImportedNetwork, from_onnx
-from sparkdl.nn.onnx.write import to_onnx
-
-__all__ = ["ImportedNetwork", "from_onnx", "to_onnx"]
