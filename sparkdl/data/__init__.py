@@ -1,4 +1,4 @@
-"""Data specification, file reading, feature encoding and sharding. Only `sparkdl.data.spark` needs Spark."""
+"""The description of the data, its shards and statistics, and the public names of column kinds and readers."""
 
 from typing import TYPE_CHECKING
 
