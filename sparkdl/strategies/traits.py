@@ -33,7 +33,7 @@ class StrategyTraits(NamedTuple):
         simulate: Replaces `Strategy.simulated` where the traffic depends on the fit.
         make_elastic: Returns a variant that continues with fewer workers after losing executors.
         synchronize_batch_norm: Returns a variant whose workers share batch normalization statistics.
-        derive_options: Returns the options, and the replicas' optimizer, for a fit and its number of replicas.
+        derive_options: Returns the derived options, and the replicas' optimizer, for a fit and its number of replicas.
         count_replicas: Returns the number of replicas for which the default batch grows, from a fit, its workers and
             its hosts, which are 0 if unknown.
         balances_tokens: Whether every step sums the gradients of all ranks, so that any rank may take any row.

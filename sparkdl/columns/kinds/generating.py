@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from sparkdl._base.fields import COUNT, NATURAL, check_choice
-from sparkdl._base.omissions import apply_default
+from sparkdl._base.omissions import PlainDefault, apply_default, apply_defaults
 from sparkdl.columns.kinds.pretrained import PretrainedKind
 from sparkdl.errors import ConfigError, InvalidValueError
 
@@ -39,10 +39,12 @@ class GeneratingKind(PretrainedKind):
     no_repeat_ngram_size: int | None = field(default=None, metadata=NATURAL)
     repetition_penalty: float | None = None
 
+    resolved_temperature = PlainDefault(0.0)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice(type(self).__name__, "early_stopping", self.early_stopping, (None, False, True, "never"))
-        if self.temperature is not None and not 0 <= self.temperature < math.inf:
+        if not 0 <= self.resolved_temperature < math.inf:
             raise InvalidValueError(f"temperature must be finite and at least 0; got {self.temperature}. 0 is greedy.")
         for name, lowest in (("length_penalty", -math.inf), ("repetition_penalty", 0)):
             if (value := getattr(self, name)) is not None and not lowest < value < math.inf:
@@ -51,19 +53,12 @@ class GeneratingKind(PretrainedKind):
     @property
     def resolved_max_new_tokens(self) -> int:
         """The maximum length of an answer. It defaults to an encoder-decoder model's own, and otherwise to 256."""
-        return int(self.build_search().max_new_tokens) if self._has_search else apply_default(self.max_new_tokens, 256)
-
-    @property
-    def resolved_temperature(self) -> float:
-        """The temperature. It defaults to an encoder-decoder model's own, and otherwise to 0."""
-        return float(self.build_search().temperature) if self._has_search else apply_default(self.temperature, 0.0)
-
-    @property
-    def _has_search(self) -> bool:
-        return self.is_loaded and self.get_encoder().is_encoder_decoder
+        if self.is_loaded and self.get_encoder().is_encoder_decoder:
+            return int(self.build_search().max_new_tokens)
+        return apply_default(self.max_new_tokens, 256)
 
     def with_encoder(self, encoder: Encoder) -> Self:
-        """Return a copy with the loaded model. Raise ConfigError if that does not support the options."""
+        """Return a copy with the loaded model. If that samples by default, it fills an omitted temperature."""
         if not encoder.is_encoder_decoder:
             if given := [name for name in SEARCH_OPTIONS if getattr(self, name) is not None]:
                 raise ConfigError(
@@ -72,7 +67,8 @@ class GeneratingKind(PretrainedKind):
             if self.tune == "full":
                 raise ConfigError(f'tune="full" needs an encoder-decoder model; got {self.encoder!r}. Use "lora".')
             return super().with_encoder(encoder)
-        kind = super().with_encoder(encoder)
+        filled = apply_defaults(self, temperature=encoder.build_search().temperature or None)
+        kind: Self = PretrainedKind.with_encoder(filled, encoder)
         kind.build_search()  # checks the combination
         return kind
 

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from sparkdl._base.audio import Recording, iter_samples
 from sparkdl._base.fields import check_choice
+from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.typing import Array
 from sparkdl.columns.kinds import base
 from sparkdl.columns.kinds.audio import Audio, serialize_recordings
@@ -65,9 +66,11 @@ class Speech(Audio, GeneratingKind):
         return replace(self, **{name: getattr(trained, name) for name in (*GENERATION_OPTIONS, *SPEECH_OPTIONS)})
 
     def with_encoder(self, encoder: Encoder) -> Self:
-        kind = super().with_encoder(encoder)
-        if encoder.head == "answers":  # any other model is refused by its modality
-            kind.build_prompt()
+        if encoder.head != "answers":  # such a model is refused by its modality
+            return super().with_encoder(encoder)
+        length = encoder.build_search().max_new_tokens if encoder.is_encoder_decoder else None
+        kind: Self = GeneratingKind.with_encoder(apply_defaults(self, max_new_tokens=length), encoder)
+        kind.build_prompt()
         return kind
 
     def build_prompt(self) -> list[int]:

@@ -210,6 +210,10 @@ class ModelAveraging(PeerStrategy):
     def _derive_options(self, fit_spec: FitSpec, replicas: int) -> tuple[dict[str, Any], Optimizer]:
         options = self._resolve(fit_spec, replicas)
         values = {name: getattr(options, name) for name in ("period", "optimizer_state", "outer", "bits")}
+        if not fit_spec.local_steps.derives_options:
+            del values["period"]
+        if options.optimizer_state != "average":  # the only value that a rule chooses
+            del values["optimizer_state"]
         return values, adapt_to_replicas(fit_spec, replicas).optimizer
 
     def _warn_of_costly_options(self, fit_spec: FitSpec, replicas: int) -> None:

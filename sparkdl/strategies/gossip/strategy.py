@@ -165,12 +165,14 @@ class Gossip(PeerStrategy):
     def _mixes_optimizer_state(self, fit_spec: FitSpec, workers: int) -> bool:
         return self._is_plain and _local_steps.needs_shared_optimizer_state(fit_spec, workers)
 
+    def _derives_period(self, fit_spec: FitSpec, workers: int) -> bool:
+        """Return whether a rule chooses the period. For a user's optimizer, it does if the state adds traffic."""
+        is_spaced = fit_spec.local_steps.spaces_gossip and self._is_plain and fit_spec.has_default_optimizer
+        return self.period is None and (is_spaced or self._mixes_optimizer_state(fit_spec, workers))
+
     def _choose_period(self, fit_spec: FitSpec, workers: int) -> int:
-        """Return the period. For a user's optimizer, it is derived only if the state adds to the traffic."""
-        policy = fit_spec.local_steps
-        is_spaced = policy.spaces_gossip and self._is_plain and fit_spec.has_default_optimizer
-        if self.period is None and (is_spaced or self._mixes_optimizer_state(fit_spec, workers)):
-            return policy.derive_gossip_period(fit_spec.total_steps, workers)
+        if self._derives_period(fit_spec, workers):
+            return fit_spec.local_steps.derive_gossip_period(fit_spec.total_steps, workers)
         return self.resolved_period
 
     def _count_replicas(self, fit_spec: FitSpec, workers: int, hosts: int) -> int:
@@ -195,7 +197,9 @@ class Gossip(PeerStrategy):
         return sent / (2 * (replicas - 1) / replicas)
 
     def _derive_options(self, fit_spec: FitSpec, workers: int) -> tuple[dict[str, Any], Optimizer]:
-        values = {"period": self._choose_period(fit_spec, workers), "bits": self._choose_bits(fit_spec, workers)}
+        values = {"bits": self._choose_bits(fit_spec, workers)}
+        if self._derives_period(fit_spec, workers):
+            values["period"] = self._choose_period(fit_spec, workers)
         return values, _local_steps.adapt_to_replicas(fit_spec, workers).optimizer
 
     def _list_remedies(self, fit_spec: FitSpec, workers: int) -> list[Remedy]:

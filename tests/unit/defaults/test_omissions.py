@@ -122,6 +122,14 @@ def test_a_fit_has_a_value_for_each_omitted_option():
     assert model.settings["data.scale"][:2] == (1.0, "default")
 
 
+@pytest.mark.parametrize(
+    ("strategy", "key", "value"), [("model_averaging", "optimizer_state", "keep"), ("gossip", "period", 1)]
+)
+def test_no_rule_is_credited_with_the_plain_default_of_a_strategy(strategy, key, value):
+    model = sparkdl.fit(ROWS, MLP, SPEC, strategy=strategy, optimizer="sgd", epochs=1, workers=2)
+    assert model.settings[f"strategy.{key}"][:2] == (value, "default")
+
+
 @pytest.mark.parametrize(("given", "expected"), [({}, (20, 3.0)), ({"min_category_count": 10}, (10, 3.0))])
 def test_a_stored_model_replaces_the_category_options_of_the_recipe_but_not_the_users(given, expected):
     spec = replace(SPEC, min_category_count=20, category_dropout=3.0)
