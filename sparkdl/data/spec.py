@@ -730,37 +730,15 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     table = {name: value for name, value in table.items() if not name.startswith("_")}
     table |= {name: resolve_field(spec, name) for name in list_omitted(spec)}
     table |= {"task": spec.task_name, "target": spec.target}
+    if not spec.task_name:
+        del table["task"]
     table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
-    omitted = list_unset_options(spec)
-    optional = (
-        "task",
-        "target_center",
-        "target_width",
-        "ambiguous",
-        "arguments",
-        "pad",
-        "crop_fraction",
-        "pixel_range",
-        "palette",
-        "lenient",
-        "label_unit",
-        "label_tasks",
-        "label_classes",
-        "tag_names",
-        "valid_time",
-        "valid_gap",
-    )
-    unset = [name for name in optional if not table[name]]
-    unset += [name for name in ("target_statistics", "period_statistics", "spaced_tags") if table[name] is None]
-    unset += {"statistics_budget_mb"}.intersection(omitted)
-    for name in unset:
-        del table[name]
-    reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
+    reading = spec.reading._asdict()
     del reading["hides_rare_values"], reading["doubts_classes"]
     is_lowered = spec.min_category_count is not None and spec.min_category_count < MIN_STORED_ROWS
     lowered = {"stores_rare_values": True} if is_lowered else {}
-    return {"spec": table, "omitted": omitted, "reading": reading, **lowered}
+    return {"spec": table, "omitted": list_unset_options(spec), "reading": reading, **lowered}
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:

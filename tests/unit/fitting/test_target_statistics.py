@@ -119,7 +119,7 @@ def test_rare_values_are_learned_and_the_setting_switches_that_off(model, plain)
 def test_other_fits_do_without(rows, net, spec):
     info = read(rows, net, spec)
     assert "statistics" not in info.to_json()["preprocess"]
-    assert "target_statistics" not in info.to_json()["spec"]
+    assert info.to_json()["spec"]["target_statistics"] is None
     assert info.preprocess.value_counts is None
 
 
