@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import decode_base64_images, reject_image_paths
-from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, match_rows
+from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_history, match_rows
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
@@ -239,6 +239,8 @@ def _match_request(data: Any, names: Sequence[str]) -> Any:
 
     if isinstance(data, pd.DataFrame) and list(data.columns) == VECTOR_FIELDS and len(names) == 1:
         return pd.DataFrame({names[0]: data.to_dict("records")})
+    if isinstance(data, Mapping) and _is_row_with_events(row := _unwrap_arrays(data)):  # MLflow makes each event a row
+        data = convert_dicts_to_dataframe([row])
     if not any("." in name for name in names) or (isinstance(data, Mapping) and data.keys() >= set(names)):
         return data
     if (rows := match_rows(_unwrap_arrays(data), names)) is not None:
@@ -248,6 +250,12 @@ def _match_request(data: Any, names: Sequence[str]) -> Any:
     matched = add_struct_fields(data, names)
     # MLflow would warn of the structs as extra inputs.
     return matched[list(names)] if set(matched.columns) >= set(names) else matched
+
+
+def _is_row_with_events(row: Mapping[str, Any]) -> bool:
+    """Return whether a dict has a history beside a single value, or beside a history of another length."""
+    lengths = {len(value) if isinstance(value, list | np.ndarray) else None for value in row.values()}
+    return len(lengths) > 1 and any(map(is_history, row.values()))
 
 
 def _unwrap_arrays(value: Any) -> Any:

@@ -144,7 +144,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     """
     kinds = [info.spec.columns.get(name) for name in info.spec.features]
     histories = (name for name, kind in info.spec.columns.items() if kind.fields)
-    if isinstance(x, Mapping) and any(_is_history(x.get(name)) for name in histories):
+    if isinstance(x, Mapping) and any(is_history(x.get(name)) for name in histories):
         return [x]
     first = x[0] if isinstance(x, list | tuple) and x else None
     if len(kinds) == 1 and isinstance(kinds[0], Audio | Image):
@@ -166,7 +166,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     return list(map(encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
 
 
-def _is_history(value: Any) -> bool:
+def is_history(value: Any) -> bool:
     """Return whether a value is one list of events, as opposed to a column of such lists."""
     is_list = isinstance(value, list | tuple | np.ndarray)
     return is_list and (not len(value) or any(isinstance(each, Mapping) for each in value))

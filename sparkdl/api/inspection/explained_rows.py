@@ -16,16 +16,32 @@ from sparkdl.columns.encoder import TableEncoder
 from sparkdl.columns.entries import expand_vectors
 from sparkdl.columns.events.kept import select_events, store_events
 from sparkdl.columns.kinds.base import Feature
+from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.errors import ConfigError
 from sparkdl.read.io.quantities import SECONDS
 from sparkdl.read.names import match_batch
+from sparkdl.read.source.opening import open_source
 from sparkdl.tasks.classification import expand_binary_probabilities
 
 MAX_REMOVED_EVENTS = 256  # the latest of a history. Each costs one prediction.
+MAX_COLLECTED_ROWS = 10_000
 MAX_LISTED_EVENTS = 5
 MIN_EVENT_SHARE = 0.01  # of the largest effect in the history
+
+
+def collect_explained_rows(frame: Any, info: DataInfo) -> pa.Table:
+    """Bring the features of a Spark DataFrame to the driver. Raise ConfigError if it has too many rows."""
+    source = open_source(frame).select(info.scoring_spec, info)
+    rows = source.read_columns(info.scoring_spec.required_columns).limit(MAX_COLLECTED_ROWS + 1).toArrow()
+    if len(rows) > MAX_COLLECTED_ROWS:
+        raise ConfigError(
+            f"explain collects at most {MAX_COLLECTED_ROWS:,} rows of a Spark DataFrame; got more. Filter it, or call "
+            'transform(df, attributions="why").'
+        )
+    return rows
 
 
 def list_output_owners(scorer: Scorer) -> list[tuple[str, Label]]:
@@ -126,7 +142,7 @@ class ExplainedRows:
         copy, kept = np.nonzero(np.arange(count) != removed[:, None])
         fields = {key: values.take(kept) for key, values in events.fields.items()}
         starts = np.searchsorted(copy, np.arange(len(removed) + 1))
-        copies = row.select(kind.row_columns or [name]).take(np.zeros(len(removed), int))
+        copies = row.select(kind.row_columns).append_column(name, pa.nulls(1)).take(np.zeros(len(removed), int))
         x = x.repeat(len(removed), axis=0)
         x[:, self.features[name]] = encoder.encode(store_events(kind, name, fields, starts, copies, missing))
         y = predict_explained(self.scorer, x).reshape(len(x), -1)[:, output].astype(np.float64)

@@ -15,13 +15,14 @@ from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.open_columns import bind_columns, binds_columns
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
+from sparkdl.api.inspection.explained_rows import collect_explained_rows
 from sparkdl.api.model_methods.base import ModelBase
 from sparkdl.defaults.resolved import format_rows
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.summary import UnquotedReprString
-from sparkdl.read.source.frames import convert_frame
+from sparkdl.read.source.frames import convert_frame, is_spark_frame
 from sparkdl.read.source.opening import open_source
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.train import Metric
@@ -158,7 +159,7 @@ class Inspection(ModelBase):
         An anomaly score is a sum over the features. Without `baseline`, the attributions are its terms.
 
         Args:
-            x: Input rows in any form that `predict` accepts.
+            x: Input rows in any form that `predict` accepts, or a Spark DataFrame of up to 10,000 rows.
             baseline: Feature values of the row to compare with. Omitted features take a typical training value, such
                 as the median or the most frequent category.
             target: The entry of `classes` or `targets` to explain. Defaults to the positive class of two classes or
@@ -169,10 +170,12 @@ class Inspection(ModelBase):
             Attributions that sum to the row's prediction minus the baseline's prediction. They print as a table.
 
         Raises:
-            ConfigError: If an argument is invalid or the samples are multidimensional, such as images.
+            ConfigError: If an argument is invalid, the samples are multidimensional, such as images, or a Spark
+                DataFrame has too many rows.
             DataError: If the input is invalid.
         """
         explainer = Explainer.create(self.scorer, baseline, target, permutations)
+        x = collect_explained_rows(x, self.data) if is_spark_frame(x) else x
         return explainer.explain_rows(self.scorer, convert_prediction_input(x, self.data))
 
     def importance(
@@ -312,6 +315,7 @@ class Inspection(ModelBase):
         outcome = {"saved_epoch": self.saved_epoch, "saved": stringify_non_finite(saved), "verdict": verdict}
         layout = self.model.layout
         outcome |= {"parameters": layout.num_parameters, "networks": count_bags(layout.shapes())}
+        outcome["training_rows"] = self.data.train_rows  # with `valid_time`, more than the recorded first fit had
         if self.settings is not None:
             outcome["resolved"] = format_rows(self.settings, max_chars=200)
             if "model.name" in self.settings:

@@ -81,13 +81,14 @@ function aboutPanel() {
       drawn = state;
       const { data, settings, versions } = fit.about;
       const more = (all, shown) => (all > shown.length ? `, … (${all} in total)` : "");
+      const describeRows = (all, first) => all.toLocaleString("en") + (all === first ? "" : ` (${first.toLocaleString("en")} in the validated first fit)`);
       const classes = data.classes.map((name, i) => (data.class_rows.length ? `${name}: ${data.class_rows[i].toLocaleString("en")}` : name));
       root.replaceChildren(
         h("h2", {}, "Data"),
         list([
           ["Target", data.label],
           ["Features", data.features.join(", ") + more(data.features_in_all, data.features)],
-          ["Training rows", data.training_rows.toLocaleString("en")],
+          ["Training rows", describeRows(fit.training_rows ?? data.training_rows, data.training_rows)],
           ["Validation rows", data.validation_rows.toLocaleString("en")],
           ["Class counts", classes.join(", ") + more(data.classes_in_all, data.classes)],
           ["Invalid rows", data.refused],

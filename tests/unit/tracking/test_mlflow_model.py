@@ -21,6 +21,7 @@ from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.nn import Dense
 from sparkdl.tracking.mlflow_model import create_client, package_model
 from sparkdl.tracking.mlflow_pyfunc import build_signature
+from tests.support.event_rows import NOW, make_order, train_model
 from tests.support.scoring import post_to_mlflow
 from tests.support.task_cases import compute_numbers, list_numbers
 
@@ -195,3 +196,11 @@ def test_spark_udf_keeps_nulls_and_never_drops_a_probability(spark, tmp_path: Pa
     probability = mlflow.pyfunc.spark_udf(spark, path, env_manager="local", params={"probability": True})
     with pytest.raises(Exception, match='result_type="array<double>"'):
         df.select(probability("x")).collect()
+
+
+def test_a_dict_with_one_history_is_one_row(tmp_path: Path) -> None:
+    model = train_model()
+    logged = mlflow.pyfunc.load_model(str(package_model(model, tmp_path)))
+    for count in (0, 1, 3):
+        row = {"now": NOW, "shop": "north", "orders": [make_order(2, "east")] * count}
+        np.testing.assert_allclose(logged.predict(row, {"probability": True}), model.predict(row), atol=1e-5)

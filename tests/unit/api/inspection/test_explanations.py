@@ -9,6 +9,8 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl._base.versions import create_dataframe
+from sparkdl.api.inspection import explained_rows
 from sparkdl.errors import ConfigError, DataError
 from tests.support.event_rows import NOW, make_order, train_model
 from tests.support.task_rows import fit_quickly, make_rows
@@ -35,6 +37,32 @@ def test_a_long_history_is_explained_by_the_events_that_the_model_reads():
     orders = [DECISIVE, *(make_order(10 + i / 100, "east") for i in range(2000))]
     features = train_model().explain({**ROW, "orders": orders}).describe()["features"]
     assert [each["value"] for each in features if each["name"] == "orders"] == [256]
+
+
+def test_an_explanation_does_not_copy_the_events_that_the_model_ignores(monkeypatch):
+    sizes, store = [], explained_rows.store_events
+    monkeypatch.setattr(explained_rows, "store_events", lambda *given: sizes.append(given[4].nbytes) or store(*given))
+    rows = pa.Table.from_pylist([{"orders": [{"amount": i}], "y": i / 3} for i in range(60)])
+    model = sparkdl.fit(rows, label="y", epochs=1, workers=1, effort="fast")
+    model.explain([{"orders": [{"amount": 1}] * 5000}]).describe()
+    assert max(sizes) < 5000
+
+
+def test_a_small_spark_dataframe_is_explained(spark, monkeypatch):
+    model = train_model()
+    rows = pa.Table.from_pylist([ROW, {**ROW, "orders": []}])
+    frame = create_dataframe(spark, rows)
+    np.testing.assert_allclose(model.explain(frame).values, model.explain(rows).values, atol=1e-5)
+    monkeypatch.setattr(explained_rows, "MAX_COLLECTED_ROWS", 1)
+    with pytest.raises(ConfigError, match=r"at most 1 rows.*attributions="):
+        model.explain(frame)
+
+
+def test_the_report_counts_the_rows_of_the_returned_model():
+    rows = make_rows(200).assign(when=np.arange(200))
+    model = sparkdl.fit(rows, label="amount", features=["x"], spec={"valid_time": "when"}, epochs=1, effort="fast")
+    (fit,) = model.report().fits
+    assert (fit["training_rows"], fit["about"]["data"]["training_rows"]) == (200, 170)
 
 
 def test_a_baseline_may_have_events():
