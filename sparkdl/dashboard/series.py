@@ -47,10 +47,8 @@ class StepMetricSeries:
         self._norm += logs["grad_norm"]
         self._rows += rows
         self._seconds += seconds
-        if loss < self._low:
-            self._low = loss
-        if loss > self._high:
-            self._high = loss
+        self._low = min(self._low, loss)
+        self._high = max(self._high, loss)
         if self._count >= self.stride:
             n = self._count
             means = (self._loss / n, self._low, self._high, self._norm / n)
