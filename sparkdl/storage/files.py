@@ -14,6 +14,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import BinaryIO, Literal, NamedTuple, Protocol
 
 from sparkdl._base.logs import inform
@@ -199,8 +200,7 @@ class LocalFiles:
         return os.path.isdir(path) and not is_movable
 
     def read_bytes(self, path: str) -> bytes:
-        with open(_require_regular_file(to_local_path(path)), "rb") as f:
-            return f.read()
+        return Path(_require_regular_file(to_local_path(path))).read_bytes()
 
     def size(self, path: str) -> int:
         return os.stat(_require_regular_file(to_local_path(path))).st_size

@@ -10,6 +10,7 @@ import threading
 import time
 import weakref
 from collections.abc import Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -158,7 +159,6 @@ def _get_rss_bytes() -> float:
 @functools.lru_cache(maxsize=1)
 def _read_rss_bytes(cache_key_pid: int, cache_key_time: int) -> float:
     try:
-        with open("/proc/self/statm", "rb") as f:
-            return float(f.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        return float(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:
         return 0.0

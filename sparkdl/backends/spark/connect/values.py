@@ -8,6 +8,7 @@ import pickle
 import tempfile
 import uuid
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -79,8 +80,7 @@ def broadcast_via_connect[T](spark: SparkSession, value: T, max_inline_bytes: in
     key = generate_key() if read_security(spark).encrypts_disks else ""  # Spark stores artifacts as they are
     with tempfile.TemporaryDirectory() as folder:
         path = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
-        with open(path, "wb") as f:
-            f.write(encrypt(key, data) if key else data)
+        Path(path).write_bytes(encrypt(key, data) if key else data)
         spark.addArtifacts(path, file=True)
     return ConnectBroadcastValue(kept, None, os.path.basename(path), len(data), key=key)
 
@@ -117,5 +117,4 @@ def _load_artifact(name: str, key: str) -> Any:
 
     if not key:
         return from_file(SparkFiles.get(name))  # the workers of an executor share the mapped arrays
-    with open(SparkFiles.get(name), "rb") as f:
-        return from_bytes(decrypt(key, f.read()))
+    return from_bytes(decrypt(key, Path(SparkFiles.get(name)).read_bytes()))
