@@ -37,12 +37,16 @@ SEEN = {
     "one time among dates": (NOON, [datetime(2023, 1, 5, 8, 30), *DAYS], [0, 1, 2]),
     "a later time": (NOON, [*DAYS, datetime(2024, 3, 12, 1)], [0, 1]),
     "hourly series": (NOON, HOURS, [0, 1, 2]),
+    "sparse bookings": (NOON, [datetime(2024, 2, 1, 18), DAYS[2], datetime(2024, 3, 10, 9, 30)], [0, 1, 2]),
+    "one full hour among dates": (NOON, [datetime(2023, 1, 5, 8), *DAYS], [0, 1, 2]),
+    "a counter that looks like a date": (20010115, [100], [0]),
     "a distant end": (NOW, [NOW - 1, 253_402_214_400], [0]),
 }
 # The time of a row, the times of its events, and the error.
 REFUSED = {
     "rows in milliseconds": (NOW * 1000, [NOW - 1, NOW + 1], "one unit"),
     "events in milliseconds": (float(NOW), [NOW * 1000], "one unit"),
+    "digits beside seconds": (20240101, [NOW], "YYYYMMDD"),
     "dates as digits": (20240101, [20231215, 20231231], "YYYYMMDD"),
 }
 
@@ -99,15 +103,23 @@ def join_by_comparing_all(rows, events, zone, is_local, latest, delay):
         for user, shop, at, item, number in zip(*columns.values(), strict=True):
             if isinstance(at, str):
                 at = date.fromisoformat(at) if len(at) == 10 else datetime.fromisoformat(at)
-            at = datetime.combine(at, time()) if type(at) is date else at
+            is_date = type(at) is date
+            at = datetime.combine(at, time()) if is_date else at
             if isinstance(at, datetime):
                 at = (at if at.tzinfo and not is_local else at.replace(tzinfo=zone)).astimezone(UTC)
-                is_date = time() in (at.time(), at.astimezone(zone).time())  # no event is 12 hours before another
-                lag = timedelta(days=1, microseconds=-1) * is_date
             key = None if None in (user, shop, at) else (int(user), shop)
-            yield key, at, at + lag if isinstance(at, datetime) else at, (item is None, item or "", number)
+            yield key, at, is_date, (item is None, item or "", number)
 
-    known = [event for event in read(events) if event[0]]
+    def is_midnight(at):
+        return isinstance(at, datetime) and time() in (at.time(), at.astimezone(zone).time())
+
+    def find_end(key, at, is_date):
+        earlier = [is_midnight(each) for own, each, _, _ in listed if own == key and each < at]  # all on a full hour
+        is_date = is_date or (is_midnight(at) and 3 * earlier.count(False) <= len(earlier))
+        return at + timedelta(days=1, microseconds=-1) if is_date else at
+
+    listed = [event for event in read(events) if event[0]]
+    known = [(key, at, find_end(key, at, is_date), tie) for key, at, is_date, tie in listed]
     histories = []
     for key, now, _, _ in read(rows):
         unit = timedelta(days=1) if isinstance(now, datetime) else 1

@@ -38,8 +38,8 @@ def attach_events(
     events are ordered by their fields. A null or blank key and a null time match nothing, and give an empty list.
 
     Times are dates, timestamps or ISO 8601 strings. A row's date stands for the start of the day. An event with only a
-    date is visible once that day has ended. A timestamp at midnight counts as a date, unless its key also has an event
-    12 hours earlier, as an hourly series has. If both times are numbers, the age and the delay are in their unit.
+    date is visible once that day has ended. A timestamp at midnight counts as a date, unless the key's earlier events
+    on a full hour are often at other hours. If both times are numbers, the age and the delay are in their unit.
 
     Args:
         rows: Spark DataFrame, pandas DataFrame, or frame that exports an Arrow stream.

@@ -14,7 +14,7 @@ from sparkdl._base.typing import Array
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 from sparkdl.read.event_join import plan
-from sparkdl.read.event_join.plan import DAY, EventJoin
+from sparkdl.read.event_join.plan import DAY, HOUR, EventJoin
 from sparkdl.read.io.arrow import is_text
 from sparkdl.read.io.in_memory import to_arrow_table
 from sparkdl.read.io.normalize import decode_arrow_encodings, null_mask, parse_times, trim_and_mask_missing
@@ -48,7 +48,8 @@ def collect_histories(join: EventJoin, row_data: Any, event_data: Any) -> pa.Chu
             events |= {name: _drop_offsets(events[name]) for name in fields}
         now, _, _ = _read_times(join.time, now, zone)
         times, stamps, lags = _read_times(join.event_time, stamps, zone)
-        if stamps.type.tz or (zones and any(_has_zone(events[name]) for name in fields)):
+        has_zone = zones and (plan.list_zoned(kinds) or any(_holds(events[name], plan.ANY_OFFSET) for name in kinds))
+        if stamps.type.tz or has_zone:
             # The model compares the fields with this time plus the age, and ends their dates in its zone.
             local = join.zone or next((each for each in zones if each not in UTC_NAMES), "UTC")
             stamps = times.cast(pa.timestamp("us", local))
@@ -134,11 +135,6 @@ def _read_times(name: str, values: pa.Array, zone: str) -> tuple[pa.Array, pa.Ar
     return micros, pc.if_else(has_offset, to_naive_local_time(parsed, zone), parsed), (DAY - 1) * is_date
 
 
-def _has_zone(values: pa.Array) -> bool:
-    """Return whether a column holds timestamps with a time zone, or ISO 8601 strings with an offset."""
-    return bool(getattr(values.type, "tz", None)) or _holds(values, plan.ANY_OFFSET)
-
-
 def _holds(values: pa.Array, pattern: str) -> bool:
     return is_text(values.type) and pc.match_substring_regex(values, pattern).true_count > 0
 
@@ -150,19 +146,18 @@ def _drop_offsets(values: pa.Array) -> pa.Array:
 def _find_dates(micros: pa.Array, codes: Array, zone: str) -> Array:
     """Return a mask (M,) of the events whose timestamp may stand for a date. `codes` are their keys.
 
-    These are the midnights in `zone` or in UTC. If the key also has an event 12 hours earlier, as an hourly series has,
-    the midnight is a real time.
+    These are the midnights in `zone` or in UTC, unless over a third of the key's earlier events on a full hour are at
+    other hours. Later events play no part, so they cannot change a history.
     """
     micros = micros.fill_null(1)
     times, local = micros.to_numpy(), to_naive_local_time(micros, zone).cast(pa.int64()).to_numpy()
-    is_date: Array = (times % DAY == 0) | (local % DAY == 0)
-    is_noon = np.isin(times + DAY // 2, times[is_date])
-    series = {*zip(codes[is_noon].tolist(), (times[is_noon] + DAY // 2).tolist(), strict=True)}
-    if series:
-        is_date[is_date] = [
-            each not in series for each in zip(codes[is_date].tolist(), times[is_date].tolist(), strict=True)
-        ]
-    return is_date
+    is_date, is_hour = ((times % unit == 0) | (local % unit == 0) for unit in (DAY, HOUR))
+    if is_date.any() and (is_hour & ~is_date).any():
+        at = np.flatnonzero(is_hour)[np.lexsort((times[is_hour], codes[is_hour]))]
+        votes = np.cumsum(np.append(0, np.where(is_date[at], -1, 2)))
+        first, last = (np.searchsorted(codes[at], codes[at], side) for side in ("left", "right"))
+        is_date[at] &= votes[_bisect(times[at], times[at], first, last)] <= votes[first]
+    return np.asarray(is_date)
 
 
 def _check_keys(

@@ -20,7 +20,8 @@ from sparkdl.read.io.zones import normalize_zone
 
 log = logging.getLogger(__name__)
 
-DAY = 86_400_000_000  # microseconds
+HOUR = 3_600_000_000  # microseconds
+DAY = 24 * HOUR
 # Arrow and Java read these patterns alike.
 ISO_TIME = r"^\d{4}-\d\d-\d\d([T ]\d\d:\d\d.*)?$"
 ISO_DATE = r"^\d{4}-\d\d-\d\d$"
@@ -117,7 +118,8 @@ class EventJoin:
         if None in (*rows, *events):
             return
         got = f"{self.time!r} of the rows holds {rows[0]}, and {self.event_time!r} of the events {events[0]}"
-        if any(all(DIGIT_DATE.fullmatch(f"{time:.0f}") for time in side) for side in (rows, events)):
+        are_dates = [all(DIGIT_DATE.fullmatch(f"{time:.0f}") for time in side) for side in (rows, events)]
+        if all(are_dates) or (any(are_dates) and max(*rows, *events) > MIN_UNIX_TIME):
             raise DataError(
                 f"Numeric times must count a unit, and not spell dates as YYYYMMDD; {got}. Convert them with "
                 "pandas.to_datetime or Spark's to_date."
@@ -127,16 +129,16 @@ class EventJoin:
             raise DataError(f"Unix times must have one unit, such as seconds; {got}. Convert one of them.")
 
     def compares_local_clocks(self, holds: Callable[[str, str], bool], fields: Types) -> bool:
-        """Return whether the times without a zone are on the local clocks that the other table's UTC offsets show.
+        """Return whether one table's times have UTC offsets and the other's have none. Both are then local times.
 
-        The offsets are then dropped. `holds(table, pattern)` tells whether a time of "rows" or "events" matches.
+        `holds(table, pattern)` tells whether a time of "rows" or "events" matches.
 
         Raises:
             DataError: If a field holds instants, whose local time is unknown.
         """
         pairs = ("events", "rows"), ("rows", "events")
         is_local = any(holds(one, LOCAL_OFFSET) and not holds(other, ANY_OFFSET) for one, other in pairs)
-        if is_local and (zoned := [name for name, kind in fields.items() if getattr(kind, "tz", None)]):
+        if is_local and (zoned := list_zoned(fields)):
             raise DataError(
                 f"Times without a UTC offset need a zone beside the timestamps in {zoned[0]!r}; got none. Set zone, as "
                 'in zone="Europe/Paris".'
@@ -147,7 +149,8 @@ class EventJoin:
         """Raise the DataError for a join in which no row has the key of any event. The arguments are examples."""
         raise DataError(
             f"Some row must have the key of an event; got none. The rows have keys such as {row_key!r} in "
-            f"{', '.join(self.key)}, and the events {event_key!r}. Write the keys alike, or set event_key."
+            f"{', '.join(self.key)}, and the events {event_key!r}. Write the keys alike, or set event_key. If all "
+            "these keys are new, pass the events without their rows: events[:0], or events.limit(0) on Spark."
         )
 
     def choose_key_forms(self, rows: Types, events: Types) -> list[Literal["same", "text", "number"]]:
@@ -170,6 +173,11 @@ class EventJoin:
         """Raise DataError if the rows have the output column already."""
         if self.column.lower() in (str(name).lower() for name in names):
             raise DataError(f"The rows already have a column {self.column!r}. Drop it, or set column to another name.")
+
+
+def list_zoned(types: Types) -> list[str]:
+    """List the columns of timestamps with a time zone."""
+    return [name for name, kind in types.items() if getattr(kind, "tz", None)]
 
 
 def _list_members(name: str, kind: pa.DataType) -> Iterator[tuple[str, pa.DataType]]:

@@ -19,7 +19,7 @@ from pyspark.sql import functions as F
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 from sparkdl.read.event_join import plan
-from sparkdl.read.event_join.plan import DAY, EventJoin
+from sparkdl.read.event_join.plan import DAY, HOUR, EventJoin
 from sparkdl.read.io.arrow import is_text
 from sparkdl.read.spark.columns import EPOCH, match_columns, quote_column, to_arrow_field
 
@@ -62,11 +62,13 @@ def join_on_spark(join: EventJoin, rows: DataFrame, events: DataFrame, *, checks
         now, _, _ = _read_times(join.time, row_time, kinds[0], zone)
         time, stamp, lag = _read_times(join.event_time, event_time, kinds[1], zone)
         may_be_local = (has_zone or join.zone) and not getattr(kinds[1], "tz", None)
-        if may_be_local and _has_zone(events, field_types):
+        if may_be_local and (plan.list_zoned(field_types) or _holds(events, field_types, plan.ANY_OFFSET)):
             stamp = F.timestamp_micros(time)  # the model compares the fields with this time plus the age
         if not pa.types.is_date(kinds[1]):
-            noon = Window.partitionBy(*event_keys).orderBy(time).rangeBetween(-DAY // 2, -DAY // 2)
-            lag = F.when(_is_midnight(time, zone) & (F.count(F.lit(1)).over(noon) == 0), DAY - 1).otherwise(lag)
+            is_midnight, is_hour = (_is_round(time, zone, unit) for unit in (DAY, HOUR))
+            earlier = Window.partitionBy(*event_keys).orderBy(time).rangeBetween(Window.unboundedPreceding, -1)
+            votes = F.sum(F.when(is_midnight, -1).when(is_hour, 2)).over(earlier)  # see `local._find_dates`
+            lag = F.when(is_midnight & (F.coalesce(votes, F.lit(0)) <= 0), DAY - 1).otherwise(lag)
     else:
         stamp, lag, is_local = quote_column(join.event_time), F.lit(0), False
         now, time = _read_numbers(quote_column(join.time), clock), _read_numbers(stamp, clock)
@@ -143,9 +145,7 @@ def _read_times(name: str, values: Column, kind: pa.DataType, zone: Column) -> t
     """
 
     def count_micros(local: Column) -> Column:
-        # Spark's functions on timestamps would apply the session's time zone.
-        seconds = (F.convert_timezone(zone, F.lit("UTC"), local) - F.expr(EPOCH)).cast("decimal(18,6)")
-        return (seconds * 1_000_000).cast("long")
+        return _count_micros(F.convert_timezone(zone, F.lit("UTC"), local))
 
     if getattr(kind, "tz", None):
         return F.unix_micros(values), values, F.lit(0)
@@ -165,9 +165,9 @@ def _read_times(name: str, values: Column, kind: pa.DataType, zone: Column) -> t
     return F.coalesce(instants, count_micros(local)), F.coalesce(shown, local), lag
 
 
-def _has_zone(events: DataFrame, types: plan.Types) -> bool:
-    """Return whether a column holds timestamps with a time zone, or ISO 8601 strings with an offset."""
-    return any(getattr(kind, "tz", None) for kind in types.values()) or _holds(events, types, plan.ANY_OFFSET)
+def _count_micros(local: Column) -> Column:
+    # Spark's functions on timestamps would apply the session's time zone.
+    return ((local - F.expr(EPOCH)).cast("decimal(18,6)") * 1_000_000).cast("long")
 
 
 def _holds(df: DataFrame, types: plan.Types, pattern: str) -> bool:
@@ -181,10 +181,10 @@ def _drop_offsets(name: str, kind: pa.DataType, is_local: bool) -> Column:
     return F.regexp_replace(values, plan.ANY_OFFSET, "$1") if is_local and is_text(kind) else values
 
 
-def _is_midnight(micros: Column, zone: Column) -> Column:
-    """Return whether a time is a midnight in `zone` or in UTC, which is how pandas stores dates."""
+def _is_round(micros: Column, zone: Column, unit: int) -> Column:
+    """Return whether a time is a multiple of `unit` microseconds, in `zone` or in UTC."""
     local = F.convert_timezone(F.lit("UTC"), zone, F.expr(EPOCH) + F.expr("INTERVAL '0.000001' SECOND") * micros)
-    return (micros % DAY == 0) | (local == local.cast("date").cast("timestamp_ntz"))
+    return (micros % unit == 0) | (_count_micros(local) % unit == 0)
 
 
 def _find_collation(df: DataFrame, name: str) -> str:
