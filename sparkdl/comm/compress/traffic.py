@@ -31,12 +31,7 @@ class CompressionTrafficEstimate(NamedTuple):
 
 
 def estimate_compression_traffic(
-    compressor: Compressor,
-    size: int,
-    itemsize: int,
-    ranks: int,
-    segments: Sequence[Segment] = (),
-    route: Route | None = None,
+    compressor: Compressor, size: int, itemsize: int, ranks: int, segments: Sequence[Segment] = ()
 ) -> CompressionTrafficEstimate:
     """Predict the traffic of `compressed_allreduce` and compare it with an uncompressed ring.
 
@@ -49,12 +44,11 @@ def estimate_compression_traffic(
         itemsize: Bytes per element.
         ranks: Number of ranks.
         segments: The position and shape of each tensor in the vector.
-        route: How messages are summed across ranks, such as "gather" for allgather. Defaults to `compressor.route`.
 
     Returns:
         Both byte counts, and a warning if compression sends more.
     """
-    route = route or compressor.route
+    route = compressor.route
     dense = 2 * (ranks - 1) / ranks * size * itemsize
     if route == "gather":
         sent = float((ranks - 1) * compressor.compressed_nbytes(size, itemsize, segments))

@@ -269,9 +269,12 @@ def test_top_k_saves_traffic_only_below_1_over_ranks(ranks):
 
 
 def test_one_bit_saves_traffic_unless_gathered_on_64_ranks():
-    c, n = compress.OneBit(block=1 << 20), 1 << 24
-    assert estimate_compression_traffic(c, n, 4, 63, route="gather").warning is None
-    assert "64 ranks" in estimate_compression_traffic(c, n, 4, 66, route="gather").warning.replace("66", "64")
+    class Gathered(compress.OneBit):
+        route = "gather"
+
+    c, gathered, n = compress.OneBit(block=1 << 20), Gathered(block=1 << 20), 1 << 24
+    assert estimate_compression_traffic(gathered, n, 4, 63).warning is None
+    assert "64 ranks" in estimate_compression_traffic(gathered, n, 4, 66).warning.replace("66", "64")
     for ranks in (2, 64, 1000):
         result = estimate_compression_traffic(c, n, 4, ranks)
         assert result.warning is None
