@@ -152,7 +152,7 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
 
 
 def check_scored_rows(source: Source, info: DataInfo) -> None:
-    """Raise DataError for labeled rows that `predict` or `transform` would refuse as a whole."""
+    """Raise DataError if `predict` or `transform` would refuse these rows."""
     if source.spark is not None:
         from sparkdl.api.inference.executor_warnings import check_dataframe
 

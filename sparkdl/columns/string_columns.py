@@ -32,8 +32,7 @@ from sparkdl.read.io.quantities import (
     find_bare_numbers,
     find_unit,
     is_currency,
-    parse_durations,
-    remove_unit,
+    rewrite_as_numbers,
     split_affixes,
 )
 
@@ -115,7 +114,7 @@ def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "",
     if unit == PERIOD:
         texts = pc.coalesce(convert_periods(texts), texts)
     elif unit:
-        texts = pc.coalesce(parse_durations(texts, unit).cast(pa.string()), remove_unit(texts, unit, folds))
+        texts = rewrite_as_numbers(texts, unit, folds)
     readings = [formats.normalize_number_or_date_strings(texts, each) for each in formats.NUMBER_FORMATS[1:]]
     is_word = pc.ends_with(pc.coalesce(*readings), "inf").fill_null(True)
     numbers = texts.filter(pc.invert(is_word))

@@ -350,12 +350,7 @@ class DataSpec:
             object.__setattr__(self, "_target", TARGETS[task])
         object.__setattr__(self, "task", task or self.shown_task)
         is_custom = not isinstance(task, str | None) and not type(task).__module__.startswith("sparkdl.")
-        if is_custom and self.task_name in (
-            SEGMENTATION,
-            TAGGING,
-            GENERATION,
-            MULTITASK,
-        ):  # these names select a label kind
+        if is_custom and self.task_name in (SEGMENTATION, TAGGING, GENERATION, MULTITASK):  # they select a label kind
             raise ConfigError(
                 f"{self.task_name!r} is the name of a built-in task. Give {type(task).__name__} another name."
             )
@@ -707,7 +702,7 @@ def list_guesses(spec: DataSpec) -> tuple[str, ...]:
 
 
 def set_default_category_count(spec: DataSpec, count: int) -> DataSpec:
-    """Return a copy of `spec` in which an omitted `min_category_count` means `count`, and still hides rare values."""
+    """Set the default of `min_category_count`. Unlike an explicit value, it does not lower `min_stored_rows`."""
     return replace(spec, _category_count=count)
 
 

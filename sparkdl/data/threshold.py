@@ -11,11 +11,12 @@ import numpy as np
 from sparkdl._base.typing import Array, Label
 
 POSITIVE_NAME = re.compile(
-    r"(?i)1|pos|positive|t|true|y|yes|dead|died|lost|sick|(abnormal|anomal|attack|attrit|cancel|churn|default|defect"
-    r"|disease|error|fail|fake|fault|fraud|malicious|malignant|malware|phish|spam|toxic).*"
+    r"(?i)1|pos|positive|t|true|y|yes|bad|broken|dead|died|late|lost|sick|(abnormal|anomal|attack|attrit|bankrupt|cancel"
+    r"|cancer|churn|default|defect|delay|disease|error|fail|fake|fault|fraud|high.risk|malicious|malignant|malware|phish"
+    r"|spam|toxic).*"
 )
 NEGATIVE_NAME = re.compile(
-    r"(?i)benign|clean|genuine|healthy|legit(imate)?|no|none|normal|ok|retained|safe|stayed|no[nt]?[ _-].+"
+    r"(?i)benign|clean|control|genuine|healthy|legit(imate)?|no|none|normal|ok|retained|safe|stayed|no[nt]?[ _-].+"
 )
 
 

@@ -145,7 +145,7 @@ def guess_kind(column: ColumnProfile, spec: DataSpec, allowed: Guesses) -> _Gues
 
 
 def choose_examined_unit(field: pa.Field, sample: pa.Array, spec: DataSpec, allowed: Guesses) -> str | None:
-    """Return the unit, or "", with which to parse strings that may be numbers or times. Other columns give None."""
+    """Return the unit for parsing strings: "" for plain numbers or times, or None if they are neither."""
     if "kinds" not in allowed or not holds_plain_strings(field, spec):
         return None
     if may_hold_numbers_or_times(field.name, sample, spec.missing):

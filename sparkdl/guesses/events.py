@@ -69,7 +69,7 @@ def infer_event_fields(spec: DataSpec, source: Source, guess: Guess | None) -> D
 
 
 def infer_event_zones(spec: DataSpec, source: Source) -> DataSpec:
-    """Return the `spec` of a fine-tuning run with the time zones that its parent's rows did not show."""
+    """Fill in the time zone of each `Events` column from the new rows, if the parent model has none."""
     kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Events) and _lacks_zone(kind)}
     if not kinds or not (batches := source.sample_uniformly(spec.features, SAMPLE_ROWS)):
         return spec

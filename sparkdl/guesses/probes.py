@@ -13,7 +13,7 @@ from sparkdl._base.typing import Array
 from sparkdl.columns.labels.strings import find_label_unit, split_numbers_and_words, standardize_numbers
 from sparkdl.read.io.arrow import is_list, is_number, is_text
 from sparkdl.read.io.normalize import decode_arrow_encodings
-from sparkdl.read.io.quantities import remove_unit
+from sparkdl.read.io.quantities import rewrite_as_numbers
 
 MAX_CLASSES = 20
 MAX_IDS = 2000
@@ -47,7 +47,7 @@ def probe_readings(rows: Sequence[Sequence[int]], labels: Sequence[pa.ChunkedArr
 def _encode_labels(labels: pa.Array) -> Array:
     """Return targets (N, K): the ranks of numbers, or else indicators of the commonest classes or tags."""
     if is_text(labels.type) and split_numbers_and_words(labels.unique().drop_null().to_pylist()):
-        labels = standardize_numbers(remove_unit(labels, find_label_unit(labels))).cast(pa.float64())
+        labels = standardize_numbers(rewrite_as_numbers(labels, find_label_unit(labels))).cast(pa.float64())
     values = labels.to_pylist()
     rows = [each or () for each in values] if is_list(labels.type) else [[each] for each in values]
     element = labels.type.value_type if is_list(labels.type) else labels.type

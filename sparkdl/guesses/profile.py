@@ -37,7 +37,7 @@ class ColumnProfile:
             which some pixels nearly always show the background.
         is_distinct: Whether the column holds integers, strings or times without duplicates.
         is_key: Whether the column identifies rows or groups, alone or with other columns.
-        counts_rows: Whether unique integers, or their strings, are ascending or as dense as row numbers.
+        counts_rows: Whether unique integers are ascending or as dense as row numbers. As strings, they have no gaps.
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
         spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.

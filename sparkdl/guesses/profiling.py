@@ -118,6 +118,8 @@ def _resemble_row_numbers(integers: pa.Array) -> bool:
     if is_text(integers.type) and pc.match_substring_regex(integers, r"^-?[0-9]+$").false_count:
         return False
     x = integers.drop_null().cast(pa.float64(), safe=False).to_numpy()
+    if is_text(integers.type):  # such a column is left out under any name, so it must have no gaps
+        return bool(np.ptp(x) < len(x))
     return bool((np.diff(x) >= 0).all() or np.ptp(x) < 2 * len(x))
 
 

@@ -202,7 +202,7 @@ class Training:
 
 
 class ResolvedTraining(Training):
-    """The options that a fit trains with, of which none is left for a rule to choose."""
+    """`Training` with every omitted option filled in."""
 
     epochs: int
     batch_size: int

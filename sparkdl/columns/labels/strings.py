@@ -62,10 +62,8 @@ def standardize_numbers(texts: pa.Array) -> pa.Array:
 
 
 def find_label_unit(labels: pa.Array, missing: Iterable[str] = ()) -> str:
-    """Return the unit of most labels, such as "$", or ""."""
-    texts = trim_and_mask_missing(labels, [*MISSING_MARKERS, *missing]).drop_null()
-    unit, count = quantities.find_amount_unit(texts)
-    return unit if count > quantities.MIN_UNIT_SHARE * len(texts) else ""
+    """Return the unit of most labels, such as "$", or "h" for durations and times of day. Without one, return ""."""
+    return quantities.find_unit(trim_and_mask_missing(labels, [*MISSING_MARKERS, *missing]).drop_null())
 
 
 def split_numbers_and_words(labels: Iterable[str]) -> tuple[list[float], list[str]] | None:
@@ -75,7 +73,7 @@ def split_numbers_and_words(labels: Iterable[str]) -> tuple[list[float], list[st
         return None
     if len(texts) > MAX_AMOUNT_CLASSES and pc.match_substring_regex(texts, LETTERED_CODE).false_count:
         # Prices are no classes, even if their units differ, as "$450M" and "$1.2B" do. Reading them reports that.
-        texts = quantities.remove_unit(texts, find_label_unit(texts))
+        texts = quantities.rewrite_as_numbers(texts, find_label_unit(texts))
         texts = pc.replace_substring_regex(texts, r"^\p{Sc}(\d[\d.,]*) ?\pL*$", r"\1")
     numbers = standardize_numbers(texts)
     if len(texts) - numbers.null_count < max(1, NUMBERS_PER_WORD * numbers.null_count):
@@ -102,6 +100,7 @@ def parse_numeric_labels(
         bare = np.flatnonzero(quantities.find_bare_numbers(texts))
         problems.add(name, f"without the unit {unit!r}", bare, texts.take(bare[:1]).to_pylist())
     numbers = parse_floats(standardize(quantities.remove_unit(texts, unit) if unit else texts))
+    numbers = pc.coalesce(numbers, quantities.parse_durations(texts, unit))
     is_word = null_mask(numbers) & ~null_mask(texts)
     words = texts.filter(pa.array(is_word)).unique().to_pylist()
     if len(words) > MAX_NAMED:

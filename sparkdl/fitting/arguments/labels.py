@@ -1,4 +1,4 @@
-"""The task and the loss that the label column implies for the network of a fit."""
+"""The choice of the task and the loss from the label column."""
 
 from __future__ import annotations
 

@@ -142,6 +142,11 @@ def remove_unit(texts: pa.Array, unit: str, folds: bool = True) -> pa.Array:
     return pc.if_else(is_known, numbers, texts)
 
 
+def rewrite_as_numbers(texts: pa.Array, unit: str, folds: bool = True) -> pa.Array:
+    """Apply `remove_unit`, and also rewrite durations as their number of that unit."""
+    return pc.coalesce(parse_durations(texts, unit).cast(texts.type), remove_unit(texts, unit, folds))
+
+
 def split_affixes(texts: pa.Array, number_format: str) -> tuple[pa.Array, pa.Array]:
     """Return the first number of each trimmed string, and the text with "#" in its place, such as 1.2 and "$#B".
 

@@ -175,7 +175,7 @@ def require_features_in_files(
                 found = f" It has {others[0]!r}, which the other files lack." if others else ""
                 raise DataError(
                     f"Each file must have the model's features, but {path} has no column {feature!r}.{found} Rename "
-                    "or add the column, with nulls if its values are unknown."
+                    "or add the column to that file, with nulls if its values are unknown."
                 )
 
 

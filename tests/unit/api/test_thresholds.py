@@ -214,7 +214,9 @@ def test_adding_a_model_without_one_to_a_registry_keeps_productions(models, tmp_
 
 
 @pytest.mark.parametrize(
-    ("names", "positive"), [(("fraud", "ok"), "fraud"), (("spam", "ham"), "spam"), (("no", "yes"), "yes")], ids=str
+    ("names", "positive"),
+    [(("fraud", "ok"), "fraud"), (("spam", "ham"), "spam"), (("no", "yes"), "yes"), (("bad", "good"), "bad")],
+    ids=str,
 )
 def test_without_a_threshold_the_metrics_score_the_positive_class(names, positive):
     train, test = (rows.assign(y=np.where(rows.y, *names)) for rows in (TRAIN, TEST))

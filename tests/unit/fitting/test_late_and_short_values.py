@@ -64,8 +64,14 @@ def test_only_strings_whose_words_repeat_are_no_row_ids(values, is_used):
 
 @pytest.mark.parametrize(
     ("values", "is_used"),
-    [(RNG.choice(200_000, 300, replace=False), True), (RNG.permutation(300), False), (np.arange(300) + 10**6, False)],
-    ids=["amounts", "row numbers", "codes"],
+    [
+        (RNG.choice(200_000, 300, replace=False), True),
+        (np.arange(300) ** 2, True),
+        (RNG.permutation(400)[:300], True),
+        (RNG.permutation(300), False),
+        (np.arange(300) + 10**6, False),
+    ],
+    ids=["amounts", "sorted amounts", "dense amounts", "row numbers", "codes"],
 )
 def test_distinct_integers_as_strings_are_amounts_unless_they_number_the_rows(values, is_used):
     assert ("c" in infer({"c": values.astype(str), "x": np.ones(300), "y": [0, 1] * 150}).features) == is_used
@@ -122,3 +128,13 @@ def test_a_resumed_search_takes_its_columns_from_the_journal(tmp_path, monkeypat
     monkeypatch.setattr("sparkdl.fitting.shards.dataset.infer_columns", None)
     resumed = search(2)
     assert (resumed.model.data.spec.columns, len(resumed.records)) == (first.model.data.spec.columns, 2)
+
+
+@pytest.mark.parametrize("label", ["took", ["took", "late"]], ids=["alone", "among several"])
+def test_durations_as_labels_are_hours_as_in_a_column(label):
+    minutes = np.arange(60, 260)
+    took = [f"{each // 60}:{each % 60:02}:00" for each in minutes]
+    rows = pa.table({"x": minutes / 100, "took": took, "late": minutes > 150})
+    model = sparkdl.fit(rows, label=label, features=["x"], effort="fast", epochs=15, workers=1)
+    assert guess(took).unit == "h"
+    assert np.abs(model.predict(rows)[:, 0] - minutes / 60).mean() < 0.4
