@@ -166,7 +166,7 @@ def _format_value(value: Any) -> str:
 
 def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
-        resolved = value.resolve()
+        resolved = value.fill_omitted()
         for name, config_key in list_config_keys(TrainingConfig).items():
             if config_key.path[0] == "settings":
                 yield from _flatten_to_dotted_keys(f"{key}.{name}", reduce(getattr, config_key.path[1:], resolved))

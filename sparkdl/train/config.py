@@ -193,7 +193,7 @@ class Training:
         training: Training = _SCHEMA.convert_argument(cls, table, "training")
         return training
 
-    def resolve(self) -> ResolvedTraining:
+    def fill_omitted(self) -> ResolvedTraining:
         """Return the options with the plain defaults of those that are omitted.
 
         :meta private:
@@ -263,7 +263,7 @@ class FitSpec:
 
     def __post_init__(self) -> None:
         if type(self.training) is not ResolvedTraining:
-            object.__setattr__(self, "training", self.training.resolve())
+            object.__setattr__(self, "training", self.training.fill_omitted())
         if self.training.device == "auto":  # until the planner chooses GPUs
             object.__setattr__(self, "training", replace(self.training, device="cpu"))
         if (self.model.precision, self.model.device) != (self.training.precision, self.training.device):

@@ -106,7 +106,9 @@ def test_each_matrix_is_orthogonalized_by_one_rank(
 def test_many_small_matrices_are_divided_among_many_ranks(hidden_layers, is_divided):
     net = nn.Sequential([nn.Dense(2)] * (hidden_layers + 1))
     model = nn.Model(net, nn.SoftmaxCrossEntropy(), (2,))
-    task = SimpleNamespace(model=model, optimizer=bind_to_model(Muon(), model), training=sparkdl.Training().resolve())
+    task = SimpleNamespace(
+        model=model, optimizer=bind_to_model(Muon(), model), training=sparkdl.Training().fill_omitted()
+    )
     assert divided_muon.is_orthogonalization_divided(task, 64) == is_divided
 
 

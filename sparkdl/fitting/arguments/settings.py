@@ -199,7 +199,7 @@ class FitSettings:
             uuid.uuid4().hex,
             model,
             optimizer,
-            training.resolve(),
+            training.fill_omitted(),
             info,
             metric_set,
             schedule,

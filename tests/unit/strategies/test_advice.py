@@ -19,7 +19,7 @@ def describe_fit(**training):
     """Describe a fit of 3,000 updates, for which four replicas get a period of 8."""
     policy = LocalStepPolicy(derives_options=True)
     fields = {"optimizer": optim.Adam(), "has_default_optimizer": False, "sparse_embeddings": None}
-    return SimpleNamespace(training=Training(**training).resolve(), total_steps=3000, local_steps=policy, **fields)
+    return SimpleNamespace(training=Training(**training).fill_omitted(), total_steps=3000, local_steps=policy, **fields)
 
 
 def advise_on_jobs(monitor, caplog, left=1000):
