@@ -235,7 +235,11 @@ def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(scale, rows, weig
         on_start=tasks.append,
     )
     assert ("table_embedding_*/numbers/f" in tasks[0].optimizer.exclude) == ((scale, rows) == (None, 500))
-    assert tuned.model.layout.shapes() == model.model.layout.shapes()
+    expected = dict(model.model.layout.shapes())
+    if (rows, weights) == (100, "model"):  # the new rows extend the range by a bin at each end
+        columns, bins, dim = expected["table_embedding_0/numbers/w"]
+        expected["table_embedding_0/numbers/w"] = (columns, bins + 2, dim)
+    assert tuned.model.layout.shapes() == expected
     assert ("table_embedding_0/numbers/f" in tuned.model.layout.shapes()) == ((scale, rows) == (None, 500))
 
 
