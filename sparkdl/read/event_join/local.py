@@ -155,8 +155,8 @@ def _find_dates(micros: pa.Array, codes: Array, zone: str) -> Array:
     if is_date.any() and (is_hour & ~is_date).any():
         at = np.flatnonzero(is_hour)[np.lexsort((times[is_hour], codes[is_hour]))]
         votes = np.cumsum(np.append(0, np.where(is_date[at], -1, 2)))
-        first, last = (np.searchsorted(codes[at], codes[at], side) for side in ("left", "right"))
-        is_date[at] &= votes[_bisect(times[at], times[at], first, last)] <= votes[first]
+        first, last = (np.searchsorted(codes[at], codes[is_date], side) for side in ("left", "right"))
+        is_date[np.flatnonzero(is_date)] = votes[_bisect(times[at], times[is_date], first, last)] <= votes[first]
     return np.asarray(is_date)
 
 
