@@ -54,7 +54,7 @@ INFERRED = SettingSource("inferred from the rows", __name__)
 
 
 class _Guess(NamedTuple):
-    """The reading of one column.
+    """The inferred kind of one column, and how strictly its values are parsed.
 
     Attributes:
         kind: Its kind, or None for the kind of its type.

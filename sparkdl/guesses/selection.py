@@ -94,7 +94,7 @@ class Selection(NamedTuple):
         return dict(json.loads(json.dumps(self._asdict() | roles)))
 
     def allows_features(self, stored: tuple[str, ...]) -> bool:
-        """Return whether these settings leave the features of a stored model or run unchanged."""
+        """Return whether `features` and `exclude` agree with the `stored` features of a model or a checkpoint."""
         return tuple(self.features) in ((), stored) and {*self.exclude}.isdisjoint(stored)
 
     @property

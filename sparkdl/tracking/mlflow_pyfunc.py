@@ -253,7 +253,7 @@ def _match_request(data: Any, names: Sequence[str]) -> Any:
 
 
 def _is_row_with_events(row: Mapping[str, Any]) -> bool:
-    """Return whether a dict has a history beside a single value, or beside a history of another length."""
+    """Return whether a dict is one row with a list of events. It cannot hold columns if its values differ in length."""
     lengths = {len(value) if isinstance(value, list | np.ndarray) else None for value in row.values()}
     return len(lengths) > 1 and any(map(is_history, row.values()))
 

@@ -1,4 +1,4 @@
-"""The check that each file of a Spark query has a model's features. Spark reads an absent column as nulls."""
+"""Check that each file of a Spark query has the model's features. Spark reads an absent column as nulls."""
 
 from __future__ import annotations
 
